@@ -31,6 +31,7 @@ jq|reads JSON in tests
 chromium|the browser that the dashboard is tested in
 libnss3-tools|gives it certificates
 fonts-inter|letters for its pictures
+prometheus|evaluates the board and the alert rules
 libfaketime|clocks that jump, one process at a time
 systemd-container|machines with an init of their own
 dpkg-dev|makes the package that they install'
