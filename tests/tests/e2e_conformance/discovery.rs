@@ -1,0 +1,158 @@
+//! Discovery: all groups in one document, and group by group.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use crate::objects::{Objects, among, holds, items, text, until, with};
+use crate::{Case, Scene};
+
+pub const CASES: &[Case] = &[
+    (
+        "AggregatedDiscovery should support raw aggregated discovery endpoint Accept headers",
+        |scene| built_in(scene, WHOLE),
+    ),
+    (
+        "AggregatedDiscovery should support aggregated discovery interface",
+        |scene| built_in(scene, ANY),
+    ),
+    (
+        "AggregatedDiscovery should support raw aggregated discovery request for CRDs",
+        |scene| defined(scene, WHOLE),
+    ),
+    (
+        "AggregatedDiscovery should support aggregated discovery interface for CRDs",
+        |scene| defined(scene, ANY),
+    ),
+];
+
+const WHOLE: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+/// What Go's client for discovery accepts. It tells by the answer's media type which form it has got.
+const ANY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,\
+    application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList,application/json";
+
+const RESOURCES: &str = "/v1/namespaces
+admissionregistration.k8s.io/v1/validatingwebhookconfigurations
+apiextensions.k8s.io/v1/customresourcedefinitions
+apiregistration.k8s.io/v1/apiservices
+apps/v1/deployments
+authentication.k8s.io/v1/tokenreviews
+authorization.k8s.io/v1/selfsubjectaccessreviews
+autoscaling/v1/horizontalpodautoscalers
+autoscaling/v2/horizontalpodautoscalers
+batch/v1/jobs
+certificates.k8s.io/v1/certificatesigningrequests
+coordination.k8s.io/v1/leases
+discovery.k8s.io/v1/endpointslices
+events.k8s.io/v1/events
+networking.k8s.io/v1/ingresses
+node.k8s.io/v1/runtimeclasses
+policy/v1/poddisruptionbudgets
+scheduling.k8s.io/v1/priorityclasses
+storage.k8s.io/v1/csinodes";
+
+/// `group/version/resource` of all that a client can use: it skips stale versions, and resources without a kind.
+fn all(scene: &Scene, accept: &str) -> Result<Vec<String>> {
+    let mut all = Vec::new();
+    for root in ["/api", "/apis"] {
+        let (media_type, bytes) =
+            scene
+                .wire
+                .bytes(&format!("GET {root}?timeout=32s"), accept, None)?;
+        let says = |part: &str| media_type.split(';').any(|it| it.trim() == part);
+        ensure!(WHOLE.split(';').all(says), "{root} is {media_type}");
+        let document: Value = serde_json::from_slice(&bytes)?;
+        for group in items(&document["items"]) {
+            let fresh = |version: &&Value| version["freshness"] != "Stale";
+            for version in items(&group["versions"]).iter().filter(fresh) {
+                let typed = items(&version["resources"])
+                    .iter()
+                    .filter(|it| it["responseKind"]["kind"].is_string());
+                let (group, version) =
+                    (text(&group["metadata"]["name"]), text(&version["version"]));
+                all.extend(typed.map(|it| format!("{group}/{version}/{}", text(&it["resource"]))));
+            }
+        }
+    }
+    Ok(all)
+}
+
+fn built_in(scene: &Scene, accept: &str) -> Result<()> {
+    let all = all(scene, accept)?;
+    let missing: Vec<&str> = RESOURCES
+        .lines()
+        .filter(|it| !all.iter().any(|found| found == it))
+        .collect();
+    ensure!(missing.is_empty(), "discovery lacks {missing:?}");
+    Ok(())
+}
+
+/// Defines a kind in a group of the case's own, which it answers.
+pub fn define(scene: &Scene, kind: &str, spec: Value) -> Result<String> {
+    let (group, singular) = (
+        format!("{}.example.com", scene.namespace),
+        kind.to_lowercase(),
+    );
+    let names = json!({"plural": format!("{singular}s"), "singular": singular, "kind": kind, "listKind": format!("{kind}List")});
+    let spec = with(
+        spec,
+        json!({"group": group, "scope": "Namespaced", "names": names}),
+    );
+    let definitions = scene.global("apiextensions.k8s.io/v1", "CustomResourceDefinition");
+    definitions
+        .create(json!({"metadata": {"name": format!("{singular}s.{group}")}, "spec": spec}))?;
+    Ok(group)
+}
+
+/// A kind need not begin with a capital.
+fn defined(scene: &Scene, accept: &str) -> Result<()> {
+    let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+    let group = define(
+        scene,
+        "thing",
+        json!({"versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}]}),
+    )?;
+    let wanted = format!("{group}/v1/things");
+    let is_announced = |is: bool| {
+        until(&format!("{wanted} is in discovery: {is}"), &|| {
+            ensure!(all(scene, accept)?.contains(&wanted) == is, "not yet");
+            Ok(())
+        })
+    };
+    is_announced(true)?;
+    let things = scene.local(&format!("{group}/v1"), "thing").dynamic();
+    let mut watch = things.watch_on("")?;
+    things.create(json!({"metadata": {"name": "first"}, "anything": "goes"}))?;
+    crate::objects::sees(&mut watch, "ADDED", &json!({"anything": "goes"}))?;
+    scene
+        .global("apiextensions.k8s.io/v1", "CustomResourceDefinition")
+        .delete(&format!("things.{group}"))?;
+    is_announced(false)
+}
+
+/// The three documents of the older form lead to a resource; each of `parts` is a subresource, or empty for itself.
+pub fn is_announced(objects: &Objects, parts: &[&str]) -> Result<()> {
+    let get = |path: &str| {
+        objects
+            .wire
+            .ask(&format!("GET /apis{path}"), crate::wire::JSON, None)
+    };
+    let (group, version) = objects.api_version.split_once('/').context("no group")?;
+    let version = json!({"version": version});
+    among(
+        &among(&get("")?["groups"], &json!({"name": group}))?["versions"],
+        &version,
+    )?;
+    among(&get(&format!("/{group}"))?["versions"], &version)?;
+    let resources = get(&format!("/{}", objects.api_version))?;
+    holds(
+        &resources,
+        &json!({"kind": "APIResourceList", "groupVersion": objects.api_version}),
+    )?;
+    for part in parts {
+        among(
+            &resources["resources"],
+            &json!({"name": format!("{}{part}", objects.plural())}),
+        )?;
+    }
+    Ok(())
+}

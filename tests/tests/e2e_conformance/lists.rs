@@ -1,0 +1,201 @@
+//! Lists in pages, and lists and watches of custom resources by their fields.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use crate::objects::{Objects, holds, items, name, refused, revision, sees, text, until, with};
+use crate::webhooks::Webhook;
+use crate::wire::escaped;
+use crate::{Case, Scene};
+
+pub const CASES: &[Case] = &[
+    (
+        "Servers with support for API chunking should return chunks of results for list calls",
+        pages,
+    ),
+    (
+        "CustomResourceFieldSelectors CustomResourceFieldSelectors MUST list and watch custom resources matching the field selector",
+        by_fields,
+    ),
+];
+
+pub const LONG_CASES: &[Case] = &[(
+    "Servers with support for API chunking should support continue listing from the last key if the original version has been compacted away, though the list is inconsistent",
+    pages_of_a_forgotten_list,
+)];
+
+const COUNT: usize = 400;
+
+fn numbered(number: usize) -> String {
+    format!("number-{number:04}")
+}
+
+fn templates<'a>(scene: &'a Scene) -> Result<Objects<'a>> {
+    let templates = scene.core("PodTemplate");
+    let template = json!({"spec": {"containers": [{"name": "main", "image": scene.image}]}});
+    // The order of a list is that of names, not of writes.
+    for number in (0..COUNT).rev() {
+        templates.create(json!({"metadata": {"name": numbered(number)}, "template": template}))?;
+    }
+    Ok(templates)
+}
+
+fn page(templates: &Objects, limit: usize, token: &str) -> Result<Value> {
+    templates.get(&format!("?continue={}&limit={limit}", escaped(token)))
+}
+
+/// Reads on from a token behind which `seen` objects lie. Answers the one revision of all pages.
+fn to_the_end(templates: &Objects, limit: usize, token: &str, mut seen: usize) -> Result<u128> {
+    let (mut token, mut revisions) = (token.to_owned(), BTreeSet::new());
+    while seen < COUNT {
+        let page = page(templates, limit, &token)?;
+        let end = COUNT.min(seen + limit);
+        let names: Vec<&str> = items(&page["items"]).iter().map(name).collect();
+        ensure!(
+            names == (seen..end).map(numbered).collect::<Vec<_>>(),
+            "after {seen}: {names:?}"
+        );
+        let metadata = &page["metadata"];
+        holds(
+            metadata,
+            &json!({"remainingItemCount": (end < COUNT).then_some(COUNT - end)}),
+        )?;
+        (token, seen) = (text(&metadata["continue"]).to_owned(), end);
+        ensure!(
+            token.is_empty() == (seen == COUNT),
+            "after {seen}: {metadata}"
+        );
+        revisions.insert(revision(&page)?);
+    }
+    ensure!(
+        revisions.len() == 1,
+        "the pages are of the revisions {revisions:?}"
+    );
+    revisions.pop_first().context("no page")
+}
+
+fn pages(scene: &Scene) -> Result<()> {
+    let templates = templates(scene)?;
+    for limit in [17, 17, 17, COUNT + 1] {
+        to_the_end(&templates, limit, "", 0)?;
+    }
+    Ok(())
+}
+
+fn pages_of_a_forgotten_list(scene: &Scene) -> Result<()> {
+    let (templates, limit) = (templates(scene)?, COUNT / 10);
+    let first = page(&templates, limit, "")?;
+    holds(
+        &first["metadata"],
+        &json!({"remainingItemCount": COUNT - limit}),
+    )?;
+    let status = until("the list is forgotten", &|| {
+        let second = page(&templates, limit, text(&first["metadata"]["continue"]));
+        refused(second.map(|_| "the second page".into()), 410, "Expired")
+    })?;
+    let later = to_the_end(
+        &templates,
+        limit,
+        text(&status["metadata"]["continue"]),
+        limit,
+    )?;
+    ensure!(
+        later > revision(&first)?,
+        "the rest is of the forgotten revision {later}"
+    );
+    Ok(())
+}
+
+/// v1, which is stored, has `hostPort`; v2 has `host` and `port`.
+fn converted(review: &Value) -> Value {
+    let version = &review["desiredAPIVersion"];
+    let convert = |object: &Value| {
+        let mut new =
+            json!({"apiVersion": version, "kind": object["kind"], "metadata": object["metadata"]});
+        match text(&object["hostPort"]).split_once(':') {
+            Some((host, port)) => (new["host"], new["port"]) = (host.into(), port.into()),
+            None => {
+                new["hostPort"] =
+                    format!("{}:{}", text(&object["host"]), text(&object["port"])).into()
+            }
+        }
+        new
+    };
+    let objects: Vec<Value> = items(&review["objects"]).iter().map(convert).collect();
+    json!({"result": {"status": "Success"}, "convertedObjects": objects})
+}
+
+fn by_fields(scene: &Scene) -> Result<()> {
+    let webhook = Webhook::start(scene, converted)?;
+    let version = |name: &str, fields: &[&str]| {
+        let strings = fields
+            .iter()
+            .map(|field| ((*field).to_owned(), json!({"type": "string"})));
+        let selectable: Vec<Value> = fields
+            .iter()
+            .map(|field| json!({"jsonPath": format!(".{field}")}))
+            .collect();
+        json!({"name": name, "served": true, "storage": name == "v1", "selectableFields": selectable,
+            "schema": {"openAPIV3Schema": {"type": "object", "properties": Value::Object(strings.collect())}}})
+    };
+    let conversion =
+        json!({"clientConfig": webhook.client, "conversionReviewVersions": ["v1", "v1beta1"]});
+    let group = crate::discovery::define(
+        scene,
+        "Target",
+        json!({
+        "versions": [version("v1", &["hostPort"]), version("v2", &["host", "port"])],
+        "conversion": {"strategy": "Webhook", "webhook": conversion}}),
+    )?;
+    let [v1, v2] = ["v1", "v2"].map(|version| {
+        scene
+            .local(&format!("{group}/{version}"), "Target")
+            .dynamic()
+    });
+    let named = |name: &str| json!({"metadata": {"name": name}});
+    until("the webhook converts", &|| {
+        v2.send("POST", "?dryRun=All", named("trial"))
+    })?;
+    let by = |selector: &str| format!("?fieldSelector={}", escaped(selector));
+    let views: [(&Objects, String, &[&str]); 4] = [
+        (&v2, by("host=near"), &["a", "b"]),
+        (&v2, by("host=near,port=80"), &["a"]),
+        (&v1, by("hostPort=near:80"), &["a"]),
+        (&v1, by("hostPort=near:8080"), &["b"]),
+    ];
+    let mut watches = Vec::new();
+    for (objects, query, names) in &views {
+        watches.extend([
+            (objects.watch(query)?, *names),
+            (objects.inform(query)?, *names),
+        ]);
+    }
+    v2.create(with(named("a"), json!({"host": "near", "port": "80"})))?;
+    v2.create(with(named("b"), json!({"host": "near", "port": "8080"})))?;
+    v2.create(with(named("c"), json!({"host": "far"})))?;
+    for (objects, query, names) in &views {
+        let wanted: Vec<Value> = names.iter().map(|name| named(name)).collect();
+        holds(&objects.get(query)?["items"], &json!(wanted)).context(query.clone())?;
+    }
+    // One is deleted, and one is no longer selected: to watches that is the same.
+    v2.send(
+        "DELETE",
+        &views[1].1,
+        json!({"apiVersion": "v1", "kind": "DeleteOptions", "gracePeriodSeconds": 0}),
+    )?;
+    v2.set("b", &json!({"host": "far"}))?;
+    for (objects, query, _) in &views {
+        holds(&objects.get(query)?["items"], &json!([])).context(query.clone())?;
+    }
+    v2.has("", 2)?;
+    for (mut watch, names) in watches {
+        for type_ in ["ADDED", "DELETED"] {
+            for name in names {
+                sees(&mut watch, type_, &named(name))?;
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,140 @@
+//! What Kubernetes 1.36 requires of a conformant cluster beyond 1.28: a case for each test of its conformance suite that is new
+//! since then or asks for something else, under that test's title.
+//!
+//! Requests are sent as Go's clients send them: as protobuf for the kinds that they know, else as JSON. All cases share one
+//! cluster and run at once, each in a namespace of its own. `TRIREME_CASES=text` runs those whose titles contain the text.
+
+mod devices;
+mod discovery;
+mod jobs;
+mod lifecycles;
+mod lists;
+mod network;
+mod objects;
+mod operations;
+mod pods;
+mod policies;
+mod resizes;
+mod scene;
+mod storage;
+mod webhooks;
+mod wire;
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use e2e::{Cluster, Registry, Rest};
+
+use scene::Scene;
+use wire::Wire;
+
+const PATIENCE: Duration = Duration::from_secs(90);
+/// Most of them wait most of the time; more would take the processors from the nodes' heartbeats.
+const AT_ONCE: usize = 16;
+
+/// A title, and what holds its behaviour.
+type Case = (&'static str, fn(&Scene) -> Result<()>);
+
+#[test]
+fn what_conformance_has_come_to_require() -> Result<()> {
+    // Those that wait longest begin first.
+    let areas = [
+        jobs::CASES,
+        resizes::CASES,
+        pods::CASES,
+        network::CASES,
+        lists::CASES,
+        lifecycles::CASES,
+        policies::CASES,
+        webhooks::CASES,
+        operations::CASES,
+        discovery::CASES,
+        storage::CASES,
+        devices::CASES,
+    ];
+    run(&areas.concat(), &[])
+}
+
+#[test]
+#[ignore = "waits for the history to be forgotten"]
+fn what_conformance_has_come_to_require_and_takes_long() -> Result<()> {
+    run(lists::LONG_CASES, &[("TRIREME_HISTORY_SECONDS", "30")])
+}
+
+fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
+    let registry = Registry::start(66, None)?;
+    let image = registry.push_busybox("busybox", "v1", None)?;
+    let other_image = registry.push_busybox("busybox", "v2", None)?;
+    let mirror = format!(
+        "mirrors:\n  \"{0}\":\n    endpoint: [\"http://{0}\"]\n",
+        registry.host()
+    );
+    let registries = registry.scratch_file("registries.yaml", &mirror)?;
+    let registries = registries.to_str().context("a path that is text")?;
+    let size = [
+        "--servers",
+        "1",
+        "--nodes",
+        "2",
+        "--no-sample",
+        "--registries",
+        registries,
+    ];
+    let cluster = Cluster::up_with(&size, environment)?;
+    let rest = Rest::of_kubeconfig(&cluster.data().join("kubeconfig"), cluster.scratch())?;
+    let wanted = std::env::var("TRIREME_CASES").unwrap_or_default();
+    let cases: Vec<&Case> = cases.iter().filter(|it| it.0.contains(&wanted)).collect();
+    let (begun, passed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let one = |number: usize, case: &Case| {
+        let scene = Scene {
+            wire: Wire::new(&rest)?,
+            cluster: &cluster,
+            namespace: format!("case-{number}"),
+            image: &image,
+            other_image: &other_image,
+        };
+        scene.open()?;
+        case.1(&scene)?;
+        scene
+            .global("v1", "Namespace")
+            .delete(&scene.namespace)
+            .map(drop)
+            .or_else(|error| {
+                // It may have been what the case was about.
+                scene
+                    .global("v1", "Namespace")
+                    .lacks(&scene.namespace)
+                    .context(error)
+            })
+    };
+    let work = || {
+        loop {
+            let (number, begin) = (begun.fetch_add(1, Ordering::Relaxed), Instant::now());
+            let Some(case) = cases.get(number) else {
+                return;
+            };
+            match one(number, case) {
+                Ok(()) => {
+                    passed.fetch_add(1, Ordering::Relaxed);
+                    println!("passed {:5.1} s  {}", begin.elapsed().as_secs_f64(), case.0);
+                }
+                Err(error) => println!("FAILED {}: {error:#}", case.0),
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..AT_ONCE {
+            scope.spawn(work);
+        }
+    });
+    let (passed, all) = (passed.into_inner(), cases.len());
+    println!("{passed} of {all} cases passed");
+    ensure!(
+        passed == all,
+        "{}\n{} cases FAILED, see above",
+        cluster.logs(),
+        all - passed
+    );
+    cluster.down()
+}

@@ -1,0 +1,349 @@
+//! The objects of one kind, as Go's typed and dynamic clients ask for them; and what is required of answers.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
+
+use crate::PATIENCE;
+use crate::wire::{Answer, JSON, PROTOBUF, Refusal, Wire, escaped};
+
+pub const MERGE: &str = "application/merge-patch+json";
+pub const STRATEGIC: &str = "application/strategic-merge-patch+json";
+pub const STEPS: &str = "application/json-patch+json";
+pub const APPLY: &str = "application/apply-patch+yaml";
+
+/// Between looks; a dozen cases look at once.
+const LOOK_PAUSE: Duration = Duration::from_millis(200);
+
+#[derive(Clone)]
+pub struct Objects<'a> {
+    pub wire: &'a Wire,
+    pub api_version: String,
+    pub kind: &'a str,
+    pub namespace: Option<&'a str>,
+    /// What bodies are sent as, and what is asked for first.
+    pub media_type: &'static str,
+}
+
+impl<'a> Objects<'a> {
+    /// The same by the client that knows no types.
+    pub fn dynamic(&self) -> Objects<'a> {
+        Objects {
+            media_type: JSON,
+            ..self.clone()
+        }
+    }
+
+    /// The same of all namespaces.
+    pub fn everywhere(&self) -> Objects<'a> {
+        Objects {
+            namespace: None,
+            ..self.clone()
+        }
+    }
+
+    pub fn plural(&self) -> String {
+        let singular = self.kind.to_lowercase();
+        match singular.strip_suffix('y') {
+            Some(stem) => format!("{stem}ies"),
+            None if singular.ends_with("ss") => format!("{singular}es"),
+            None if singular.ends_with('s') => singular,
+            None => format!("{singular}s"),
+        }
+    }
+
+    /// `rest` is a name, perhaps with a subresource and a query, or a query alone, or nothing.
+    pub fn path(&self, rest: &str) -> String {
+        let root = if self.api_version == "v1" {
+            "api"
+        } else {
+            "apis"
+        };
+        let namespace = self.namespace.map(|it| format!("/namespaces/{it}"));
+        let slash = if rest.is_empty() || rest.starts_with('?') {
+            ""
+        } else {
+            "/"
+        };
+        let (namespace, plural) = (namespace.unwrap_or_default(), self.plural());
+        format!(
+            "/{root}/{}{namespace}/{plural}{slash}{rest}",
+            self.api_version
+        )
+    }
+
+    fn accept(&self) -> &'static str {
+        match self.media_type {
+            PROTOBUF => "application/vnd.kubernetes.protobuf, */*",
+            _ => JSON,
+        }
+    }
+
+    fn ask(&self, method: &str, rest: &str, body: Option<(&str, &Value)>) -> Result<Value> {
+        let line = format!("{method} {}", self.path(rest));
+        self.wire.ask(&line, self.accept(), body)
+    }
+
+    /// Sends an object, which is of this kind unless it says otherwise.
+    pub fn send(&self, method: &str, rest: &str, mut object: Value) -> Result<Value> {
+        if object["kind"].is_null() {
+            object["apiVersion"] = self.api_version.as_str().into();
+            object["kind"] = self.kind.into();
+        }
+        self.ask(method, rest, Some((self.media_type, &object)))
+    }
+
+    pub fn create(&self, object: Value) -> Result<Value> {
+        let made = self.send("POST", "", object)?;
+        revision(&made)?;
+        Ok(made)
+    }
+
+    pub fn get(&self, rest: &str) -> Result<Value> {
+        self.ask("GET", rest, None)
+    }
+
+    pub fn list(&self, selector: &str) -> Result<Vec<Value>> {
+        Ok(items(&self.get(&labelled(selector))?["items"]).to_vec())
+    }
+
+    pub fn has(&self, selector: &str, count: usize) -> Result<()> {
+        let found = self.list(selector)?;
+        let names: Vec<&str> = found.iter().map(name).collect();
+        ensure!(
+            names.len() == count,
+            "{count} of {} were to be there: {names:?}",
+            self.plural()
+        );
+        Ok(())
+    }
+
+    pub fn patch(&self, rest: &str, media_type: &str, patch: &Value) -> Result<Value> {
+        self.ask("PATCH", rest, Some((media_type, patch)))
+    }
+
+    /// A patch that shows in its answer, whose revision is later than that of `before`.
+    pub fn amend(
+        &self,
+        before: &Value,
+        subresource: &str,
+        media_type: &str,
+        patch: &Value,
+    ) -> Result<Value> {
+        let after = self.patch(&format!("{}{subresource}", name(before)), media_type, patch)?;
+        holds(&after, patch)?;
+        ensure!(
+            revision(before)? < revision(&after)?,
+            "no later than before: {after}"
+        );
+        Ok(after)
+    }
+
+    /// Reads, changes and writes back, anew while others come between. `rest` is a name, perhaps with a subresource.
+    pub fn update(&self, rest: &str, change: &dyn Fn(&mut Value)) -> Result<Value> {
+        let begin = Instant::now();
+        loop {
+            let mut object = self.get(rest.split('/').next().unwrap_or(rest))?;
+            change(&mut object);
+            match self.send("PUT", rest, object) {
+                Err(error) if code(&error) == Some(409) && begin.elapsed() < PATIENCE => {}
+                written => return written,
+            }
+        }
+    }
+
+    /// An update that sets these fields, which then show in its answer.
+    pub fn set(&self, rest: &str, fields: &Value) -> Result<Value> {
+        let after = self.update(rest, &|object| merge(object, fields))?;
+        holds(&after, fields)?;
+        Ok(after)
+    }
+
+    /// Of one object by its name, or of a collection by a query.
+    pub fn delete(&self, rest: &str) -> Result<Value> {
+        let version = if self.media_type == JSON {
+            "v1"
+        } else {
+            &self.api_version
+        };
+        self.send(
+            "DELETE",
+            rest,
+            json!({"apiVersion": version, "kind": "DeleteOptions"}),
+        )
+    }
+
+    pub fn lacks(&self, name: &str) -> Result<()> {
+        refused(self.get(name), 404, "NotFound").map(drop)
+    }
+
+    pub fn loses(&self, name: &str) -> Result<()> {
+        until(&format!("{name} is gone"), &|| self.lacks(name))
+    }
+
+    /// The object, once it passes.
+    pub fn when(&self, name: &str, passes: &dyn Fn(&Value) -> Result<()>) -> Result<Value> {
+        until(&format!("{} {name}", self.kind), &|| {
+            let object = self.get(name)?;
+            passes(&object).map(|()| object)
+        })
+    }
+
+    pub fn watch(&self, query: &str) -> Result<Answer> {
+        let path = self.path(&format!("{query}&watch=true"));
+        self.wire.follow(&path, self.accept())
+    }
+
+    /// A watch of what happens after a list.
+    pub fn watch_on(&self, selector: &str) -> Result<Answer> {
+        let query = labelled(selector);
+        let after = revision(&self.get(&query)?)?;
+        self.watch(&format!("{query}&resourceVersion={after}"))
+    }
+
+    /// A watch as informers begin it, with what there is and a bookmark behind that. There must be nothing yet.
+    pub fn inform(&self, query: &str) -> Result<Answer> {
+        let mut watch = self.watch(&format!(
+            "{query}&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan&sendInitialEvents=true&timeout=7m0s&timeoutSeconds=420"
+        ))?;
+        let (type_, mark) = watch.event()?;
+        ensure!(type_ == "BOOKMARK", "{type_} {mark}");
+        let annotations = json!({"k8s.io/initial-events-end": "true"});
+        holds(
+            &mark,
+            &json!({"kind": self.kind, "metadata": {"annotations": annotations}}),
+        )?;
+        Ok(watch)
+    }
+}
+
+pub fn labelled(selector: &str) -> String {
+    format!("?labelSelector={}", escaped(selector))
+}
+
+/// The next event that is no bookmark.
+pub fn next(watch: &mut Answer) -> Result<(String, Value)> {
+    loop {
+        let (type_, object) = watch.event().context("waiting for an event")?;
+        if type_ != "BOOKMARK" {
+            return Ok((type_, object));
+        }
+    }
+}
+
+/// Follows a watch to an event of this type with these fields. Nothing but changes may come before it.
+pub fn sees(watch: &mut Answer, wanted: &str, fields: &Value) -> Result<Value> {
+    loop {
+        let (type_, object) = next(watch)?;
+        if type_ == wanted && holds(&object, fields).is_ok() {
+            return Ok(object);
+        }
+        ensure!(
+            type_ == "MODIFIED",
+            "{wanted} with {fields} was to come, not {type_} {object}"
+        );
+    }
+}
+
+pub fn until<T>(what: &str, look: &dyn Fn() -> Result<T>) -> Result<T> {
+    let pausing = || look().inspect_err(|_| std::thread::sleep(LOOK_PAUSE));
+    Ok(e2e::eventually(what, PATIENCE, pausing)?.0)
+}
+
+fn code(error: &anyhow::Error) -> Option<u16> {
+    error.downcast_ref::<Refusal>().map(|refusal| refusal.code)
+}
+
+/// The Status of a request that had to fail so.
+pub fn refused(outcome: Result<Value>, wanted: u16, reason: &str) -> Result<Value> {
+    let error = match outcome {
+        Ok(answer) => bail!("{wanted} {reason} was to be the answer, not {answer}"),
+        Err(error) => error,
+    };
+    match error.downcast_ref::<Refusal>() {
+        Some(it) if it.code == wanted && it.status["reason"] == reason => Ok(it.status.clone()),
+        _ => Err(error.context(format!("{wanted} {reason} was to be the answer"))),
+    }
+}
+
+/// Requires the fields of `wanted`; others may be there. Lists have as many items, and `null` is what must be absent.
+pub fn holds(found: &Value, wanted: &Value) -> Result<()> {
+    fn agree(found: &Value, wanted: &Value) -> bool {
+        match (found, wanted) {
+            (Value::Object(_), Value::Object(fields)) => {
+                fields.iter().all(|(key, value)| agree(&found[key], value))
+            }
+            (Value::Array(found), Value::Array(wanted)) => {
+                found.len() == wanted.len() && found.iter().zip(wanted).all(|(a, b)| agree(a, b))
+            }
+            _ => found == wanted,
+        }
+    }
+    ensure!(
+        agree(found, wanted),
+        "{wanted} was wanted of {}",
+        shown(found)
+    );
+    Ok(())
+}
+
+/// The first item of a list that has these fields.
+pub fn among<'a>(list: &'a Value, wanted: &Value) -> Result<&'a Value> {
+    let found = items(list).iter().find(|it| holds(it, wanted).is_ok());
+    found.with_context(|| format!("{wanted} is not among {list}"))
+}
+
+pub fn condition(object: &Value, wanted: &Value) -> Result<()> {
+    let status = &object["status"];
+    let found = among(&status["conditions"], wanted);
+    found
+        .map(drop)
+        .with_context(|| format!("the status is {status}"))
+}
+
+fn shown(object: &Value) -> Value {
+    let mut object = object.clone();
+    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.remove("managedFields");
+    }
+    object
+}
+
+pub fn merge(object: &mut Value, fields: &Value) {
+    match (object, fields) {
+        (Value::Object(object), Value::Object(fields)) => {
+            for (key, value) in fields {
+                merge(object.entry(key).or_insert(Value::Null), value);
+            }
+        }
+        (object, value) => *object = value.clone(),
+    }
+}
+
+pub fn with(mut object: Value, fields: Value) -> Value {
+    merge(&mut object, &fields);
+    object
+}
+
+pub fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+pub fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+pub fn name(object: &Value) -> &str {
+    text(&object["metadata"]["name"])
+}
+
+/// Clients may compare revisions, so each is a number above zero, written in its shortest way.
+pub fn revision(object: &Value) -> Result<u128> {
+    let written = text(&object["metadata"]["resourceVersion"]);
+    let number = written
+        .parse()
+        .ok()
+        .filter(|_| !written.starts_with(['0', '+']));
+    number.with_context(|| format!("no revision that can be compared: {object}"))
+}

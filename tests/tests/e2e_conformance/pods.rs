@@ -1,0 +1,243 @@
+//! Pods: their generations, their environment, images as volumes, and how they are made to go.
+
+use anyhow::{Result, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+
+use crate::objects::{STRATEGIC, condition, holds, items, sees, text, with};
+use crate::{Case, Scene};
+
+pub const CASES: &[Case] = &[
+    (
+        "Pods Extended (pod generation) Pod Generation issue 500 podspec updates and verify generation and observedGeneration eventually converge",
+        many_generations,
+    ),
+    (
+        "Pods Extended (pod generation) Pod Generation pod generation should start at 1 and increment per update",
+        generations,
+    ),
+    (
+        "Pods Extended (pod generation) Pod Generation custom-set generation on new pods and graceful delete",
+        last_generation,
+    ),
+    (
+        "OrderedNamespaceDeletion namespace deletion should delete pod first",
+        pods_go_first,
+    ),
+    (
+        "SchedulerPreemption validates pod disruption condition is added to the preempted pod",
+        preempted,
+    ),
+    (
+        "ImageVolume should succeed with pod and pull policy of Always",
+        image_volume,
+    ),
+    (
+        "Downward API should provide hostIPs as an env var",
+        host_addresses,
+    ),
+    (
+        "ConfigMap should be consumable as environment variable names with various prefixes",
+        |scene| prefixes(scene, "ConfigMap", "configMapRef", str::to_owned),
+    ),
+    (
+        "Secrets should be consumable as environment variable names variable names with various prefixes",
+        |scene| prefixes(scene, "Secret", "secretRef", |value| STANDARD.encode(value)),
+    ),
+];
+
+const FINALIZER: &str = "example.com/held";
+
+fn is_at(scene: &Scene, generation: u32) -> Result<()> {
+    let pods = scene.core("Pod");
+    holds(
+        &pods.get("counted")?["metadata"],
+        &json!({"generation": generation}),
+    )?;
+    let observed = json!({"observedGeneration": generation});
+    pods.when("counted", &|pod| holds(&pod["status"], &observed))
+        .map(drop)
+}
+
+fn generations(scene: &Scene) -> Result<()> {
+    let first = json!({"spec": {"initContainers": [{"name": "first", "image": scene.image}]}});
+    scene.start(with(scene.pod("counted", json!({})), first))?;
+    // In the place of those that admission has added.
+    let tolerations =
+        json!([{"key": "paint", "operator": "Equal", "value": "wet", "effect": "NoSchedule"}]);
+    let changes: [(u32, &dyn Fn(&mut Value)); 7] = [
+        (1, &|_| {}),
+        (2, &|pod| pod["spec"]["tolerations"] = tolerations.clone()),
+        (3, &|pod| pod["spec"]["activeDeadlineSeconds"] = 5000.into()),
+        (4, &|pod| {
+            pod["spec"]["containers"][0]["image"] = scene.other_image.into()
+        }),
+        (5, &|pod| {
+            pod["spec"]["initContainers"][0]["image"] = scene.other_image.into()
+        }),
+        (5, &|pod| {
+            pod["metadata"]["annotations"] = json!({"note": "no change of the spec"})
+        }),
+        (5, &|pod| pod["metadata"]["generation"] = 1.into()),
+    ];
+    for (generation, change) in changes {
+        scene.core("Pod").update("counted", change)?;
+        is_at(scene, generation)?;
+    }
+    Ok(())
+}
+
+fn many_generations(scene: &Scene) -> Result<()> {
+    let deadline = |seconds: u32| json!({"spec": {"activeDeadlineSeconds": seconds}});
+    scene.start(with(scene.pod("counted", json!({})), deadline(5000)))?;
+    for count in 1..500 {
+        scene.core("Pod").set("counted", &deadline(5000 - count))?;
+    }
+    is_at(scene, 500)
+}
+
+fn last_generation(scene: &Scene) -> Result<()> {
+    // It does not heed the request to end, so it is there to be read.
+    let pod = scene.pod("counted", json!({"command": ["sleep", "100000"]}));
+    scene.start(with(pod, json!({"metadata": {"generation": 100}})))?;
+    is_at(scene, 1)?;
+    let pods = scene.core("Pod");
+    let line = format!("DELETE {}", pods.path("counted?gracePeriodSeconds=600"));
+    let answer = scene.wire.ask(&line, crate::wire::PROTOBUF, None)?;
+    holds(
+        &answer,
+        &json!({"kind": "Pod", "metadata": {"generation": 2}}),
+    )?;
+    holds(&pods.get("counted")?["metadata"], &json!({"generation": 2}))?;
+    pods.delete("counted?gracePeriodSeconds=1").map(drop)
+}
+
+fn held(pod: Value) -> Value {
+    with(pod, json!({"metadata": {"finalizers": [FINALIZER]}}))
+}
+
+fn is_leaving(pod: &Value) -> Result<()> {
+    ensure!(
+        pod["metadata"]["deletionTimestamp"].is_string(),
+        "it is not being deleted"
+    );
+    Ok(())
+}
+
+fn release(scene: &Scene, pod: &str) -> Result<()> {
+    let pods = scene.core("Pod");
+    pods.update(pod, &|pod| pod["metadata"]["finalizers"] = json!([]))?;
+    pods.loses(pod)
+}
+
+fn pods_go_first(scene: &Scene) -> Result<()> {
+    let (namespaces, maps) = (scene.global("v1", "Namespace"), scene.core("ConfigMap"));
+    scene.start(held(scene.pod("first", json!({}))))?;
+    maps.create(json!({"metadata": {"name": "later"}, "data": {"a": "b"}}))?;
+    namespaces.delete(&scene.namespace)?;
+    namespaces.when(&scene.namespace, &|namespace| {
+        holds(&namespace["status"], &json!({"phase": "Terminating"}))?;
+        condition(
+            namespace,
+            &json!({"type": "NamespaceDeletionContentFailure"}),
+        )
+    })?;
+    scene.core("Pod").when("first", &is_leaving)?;
+    holds(
+        &maps.get("later")?["metadata"],
+        &json!({"deletionTimestamp": null}),
+    )?;
+    release(scene, "first")?;
+    namespaces.loses(&scene.namespace)
+}
+
+/// Two pods want the one piece of something that a node has.
+fn preempted(scene: &Scene) -> Result<()> {
+    let piece = json!({"example.com/piece": "1"});
+    let offer = json!({"status": {"capacity": piece, "allocatable": piece}});
+    scene
+        .global("v1", "Node")
+        .patch("node-1/status", STRATEGIC, &offer)?;
+    let term =
+        json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["node-1"]}]});
+    let affinity = json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}});
+    let pod = |name: &str, priority: u32| -> Result<Value> {
+        let class = format!("{}-{name}", scene.namespace);
+        let classes = scene.global("scheduling.k8s.io/v1", "PriorityClass");
+        classes.create(json!({"metadata": {"name": class}, "value": priority}))?;
+        let pod = scene.pod(
+            name,
+            json!({"resources": {"requests": piece, "limits": piece}}),
+        );
+        Ok(with(
+            pod,
+            json!({"spec": {"priorityClassName": class, "affinity": affinity}}),
+        ))
+    };
+    let pods = scene.core("Pod");
+    scene.start(held(pod("low", 1)?))?;
+    let mut watch = pods.watch("?fieldSelector=metadata.name%3Dlow")?;
+    sees(&mut watch, "ADDED", &json!({}))?;
+    pods.create(pod("high", 1000)?)?;
+    // From the moment that it is to go until it has ended.
+    let why =
+        json!({"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"});
+    loop {
+        let victim = sees(&mut watch, "MODIFIED", &json!({}))?;
+        if is_leaving(&victim).is_ok() {
+            condition(&victim, &why)?;
+        }
+        if victim["status"]["phase"] != "Running" {
+            break;
+        }
+    }
+    release(scene, "low")?;
+    scene.ready("high").map(drop)
+}
+
+fn image_volume(scene: &Scene) -> Result<()> {
+    let pod = scene.pod(
+        "reader",
+        json!({"volumeMounts": [{"name": "other", "mountPath": "/volume"}]}),
+    );
+    let volume =
+        json!({"name": "other", "image": {"reference": scene.other_image, "pullPolicy": "Always"}});
+    scene.start(with(
+        pod,
+        json!({"spec": {"securityContext": {}, "volumes": [volume]}}),
+    ))?;
+    let read = scene.exec("reader", "main", "cat /etc/version /volume/etc/version")?;
+    ensure!(read == "v1\nv2\n", "{read}");
+    Ok(())
+}
+
+fn host_addresses(scene: &Scene) -> Result<()> {
+    let from = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"apiVersion": "v1", "fieldPath": path}}});
+    let container = json!({"env": [from("ONE", "status.hostIP"), from("ALL", "status.hostIPs")]});
+    scene.environment(container, &|pod| {
+        let all: Vec<&str> = items(&pod["status"]["hostIPs"])
+            .iter()
+            .map(|it| text(&it["ip"]))
+            .collect();
+        vec![
+            format!("ONE={}", all.first().unwrap_or(&"an address")),
+            format!("ALL={}", all.join(",")),
+        ]
+    })
+}
+
+/// Names of variables may have every printable character but `=`.
+fn prefixes(scene: &Scene, kind: &str, reference: &str, written: fn(&str) -> String) -> Result<()> {
+    const PREFIXES: [&str; 5] = ["", "1-", "$_-", "ABC_", "#@!"];
+    let data = json!({"key-1": written("one"), "key-2": written("two")});
+    scene
+        .core(kind)
+        .create(json!({"metadata": {"name": "source"}, "data": data}))?;
+    let sources = PREFIXES.map(|prefix| json!({"prefix": prefix, reference: {"name": "source"}}));
+    scene.environment(json!({"envFrom": sources}), &|_| {
+        let lines =
+            PREFIXES.map(|prefix| [format!("{prefix}key-1=one"), format!("{prefix}key-2=two")]);
+        lines.concat()
+    })
+}

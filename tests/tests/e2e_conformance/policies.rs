@@ -1,0 +1,135 @@
+//! Admission by expressions: Deployments are refused and changed.
+
+use anyhow::Result;
+use serde_json::{Value, json};
+
+use crate::objects::{holds, refused, until, with};
+use crate::{Case, Scene};
+
+pub const CASES: &[Case] = &[
+    (
+        "ValidatingAdmissionPolicy should validate against a Deployment",
+        validated,
+    ),
+    (
+        "ValidatingAdmissionPolicy should allow expressions to refer variables.",
+        by_variables,
+    ),
+    (
+        "MutatingAdmissionPolicy should mutate a Deployment",
+        |scene| {
+            mutated(
+                scene,
+                replicas_become(1337),
+                &json!({"spec": {"replicas": 1337}}),
+            )
+        },
+    ),
+    (
+        "MutatingAdmissionPolicy should mutate a Deployment with annotations",
+        annotated,
+    ),
+];
+
+pub const ADMISSION: &str = "admissionregistration.k8s.io/v1";
+
+pub fn deployments() -> Value {
+    json!({"resourceRules": [{"operations": ["CREATE", "UPDATE"], "apiGroups": ["apps"], "apiVersions": ["v1"], "resources": ["deployments"]}]})
+}
+
+fn mutation(expression: &str) -> Value {
+    json!({"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": expression}})
+}
+
+pub fn replicas_become(count: u32) -> Value {
+    mutation(&format!("Object{{spec: Object.spec{{replicas: {count}}}}}"))
+}
+
+/// Puts a policy in force for the Deployments of the case's namespace.
+fn enact(scene: &Scene, kind: &str, policy: Value, binding: Value) -> Result<()> {
+    let (name, here) = (
+        format!("{}.example.com", scene.namespace),
+        json!({"namespaceSelector": scene.selector()}),
+    );
+    let policy = with(
+        policy,
+        json!({"matchConstraints": with(deployments(), here.clone())}),
+    );
+    scene
+        .global(ADMISSION, kind)
+        .create(json!({"metadata": {"name": name}, "spec": policy}))?;
+    let binding = with(binding, json!({"policyName": name, "matchResources": here}));
+    let kind = format!("{kind}Binding");
+    scene
+        .global(ADMISSION, &kind)
+        .create(json!({"metadata": {"name": name}, "spec": binding}))
+        .map(drop)
+}
+
+/// Makes a Deployment or a ReplicaSet, and deletes it at once. None of its pods takes room from other cases.
+fn attempt(scene: &Scene, kind: &str, replicas: u32) -> Result<Value> {
+    let (objects, labels) = (scene.local("apps/v1", kind), json!({"app": kind}));
+    let pod = json!({"schedulingGates": [{"name": "example.com/never"}], "containers": [{"name": "main", "image": scene.image}]});
+    let made = objects.create(json!({"metadata": {"name": "attempt"}, "spec": {"replicas": replicas,
+        "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}}))?;
+    objects.delete("attempt")?;
+    Ok(made)
+}
+
+/// One replica is too few for the policy, and `enough` are.
+fn judged(scene: &Scene, policy: Value, enough: u32) -> Result<()> {
+    enact(
+        scene,
+        "ValidatingAdmissionPolicy",
+        policy,
+        json!({"validationActions": ["Deny"]}),
+    )?;
+    until("the policy is in force", &|| {
+        refused(attempt(scene, "Deployment", 1), 422, "Invalid")
+    })?;
+    attempt(scene, "Deployment", enough)?;
+    attempt(scene, "ReplicaSet", 1).map(drop)
+}
+
+/// The message adds a number to a text, which fails; the refusal stands.
+fn validated(scene: &Scene) -> Result<()> {
+    let validations = json!([
+        {"expression": "object.spec.replicas > 1", "messageExpression": "'too few: ' + object.spec.replicas"},
+        {"expression": format!("namespaceObject.metadata.name == '{}'", scene.namespace), "message": "another namespace"},
+    ]);
+    judged(scene, json!({"validations": validations}), 2)
+}
+
+fn by_variables(scene: &Scene) -> Result<()> {
+    let policy = json!({
+        "variables": [{"name": "count", "expression": "object.spec.replicas"}, {"name": "isOdd", "expression": "variables.count % 2 == 1"}],
+        "validations": [{"expression": "variables.count > 1"}, {"expression": "variables.isOdd"}]});
+    judged(scene, policy, 3)?;
+    refused(attempt(scene, "Deployment", 2), 422, "Invalid").map(drop)
+}
+
+fn mutated(scene: &Scene, mutation: Value, wanted: &Value) -> Result<()> {
+    enact(
+        scene,
+        "MutatingAdmissionPolicy",
+        json!({"reinvocationPolicy": "Never", "mutations": [mutation]}),
+        json!({}),
+    )?;
+    // A refusal is final; only a policy that is not in force yet is waited for.
+    until(
+        "the policy is in force",
+        &|| match attempt(scene, "Deployment", 1) {
+            Ok(made) => holds(&made, wanted).map(Ok),
+            Err(error) => Ok(Err(error)),
+        },
+    )?
+}
+
+fn annotated(scene: &Scene) -> Result<()> {
+    let expression = "\n\tObject{\n\t\tmetadata: Object.metadata{\n\t\t\tannotations: {\"changed-by\": \"a-policy\"}\n\t\t}\n\t}";
+    mutated(
+        scene,
+        mutation(expression),
+        &json!({"metadata": {"annotations": {"changed-by": "a-policy"}}}),
+    )
+}

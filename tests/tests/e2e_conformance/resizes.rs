@@ -1,0 +1,249 @@
+//! Pods that get more or less while they run: what their status says, and what their containers find in their cgroups.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use crate::objects::{STRATEGIC, condition, holds, items, revision, sees, until, with};
+use crate::{Case, Scene};
+
+pub const CASES: &[Case] = &[
+    (
+        "Pod InPlace Resize Container burstable pods - extended 6 containers - various operations performed (including adding limits and requests)",
+        various,
+    ),
+    (
+        "Pod InPlace Resize Container burstable pods - extended resize with equivalents",
+        equivalents,
+    ),
+    (
+        "Pod InPlace Resize Container guaranteed pods with multiple containers 3 containers - increase cpu & mem on c1, c2, decrease cpu & mem on c3 - net increase",
+        |scene| guaranteed(scene, [(25, 40), (27, 42), (19, 34)]),
+    ),
+    (
+        "Pod InPlace Resize Container guaranteed pods with multiple containers 3 containers - increase cpu & mem on c1, decrease cpu & mem on c2, c3 - net decrease",
+        |scene| guaranteed(scene, [(25, 40), (17, 32), (19, 34)]),
+    ),
+    (
+        "Pod InPlace Resize Container guaranteed pods with multiple containers 3 containers - increase: CPU (c1,c3), memory (c2, c3) ; decrease: CPU (c2)",
+        |scene| guaranteed(scene, [(25, 35), (17, 42), (29, 44)]),
+    ),
+    (
+        "Pod InPlace Resize Container resize pod via the replace endpoint",
+        replaced,
+    ),
+];
+
+const POD: &str = "sized";
+/// Prints the version of cgroups, the limit of memory, the quota and the weight, each on a line. Any mount of version 2 is taken
+/// to mean that there is no other.
+const LOOK: &str = "cd /sys/fs/cgroup; if busybox mount -t cgroup2 | busybox grep -q /sys/fs/cgroup; then echo 2; cat memory.max cpu.max cpu.weight; \
+    else echo 1; cat memory/memory.limit_in_bytes cpu/cpu.cfs_quota_us cpu/cpu.shares; fi";
+
+/// Thousandths of a processor and MiB; 0 is not to say.
+type Amounts = (u64, u64);
+
+/// What a container requests, and what it is limited to.
+#[derive(Clone, Copy)]
+struct Size(Amounts, Amounts);
+
+const NONE: Amounts = (0, 0);
+
+impl Size {
+    fn resources(self) -> Value {
+        let mut resources = json!({});
+        for (side, (cpu, memory)) in [("requests", self.0), ("limits", self.1)] {
+            if cpu > 0 {
+                resources[side]["cpu"] = format!("{cpu}m").into();
+            }
+            if memory > 0 {
+                resources[side]["memory"] = format!("{memory}Mi").into();
+            }
+        }
+        resources
+    }
+
+    /// Whether [`LOOK`] has printed this size.
+    fn is_in(self, printed: &str) -> Result<()> {
+        let lines: Vec<&str> = printed.lines().collect();
+        let [version, memory, quota, weight] = lines[..] else {
+            anyhow::bail!("the container printed {printed}");
+        };
+        let Size((requested, _), (cpu, mebibytes)) = self;
+        // The kernel's least quota is a millisecond, and its least share 2.
+        let quota_us = (cpu > 0).then(|| (cpu * 100).max(1000).to_string());
+        let shares = (requested * 1024 / 1000).max(2);
+        let agrees = if version == "1" {
+            quota == quota_us.as_deref().unwrap_or("-1") && weight == shares.to_string()
+        } else {
+            // Runtimes have two ways from shares to weights.
+            let log = (shares as f64).log2();
+            let curved = 10_f64
+                .powf((log * log + 125.0 * log) / 612.0 - 7.0 / 34.0)
+                .ceil() as u64;
+            quota == format!("{} 100000", quota_us.as_deref().unwrap_or("max"))
+                && [1 + (shares - 2) * 9999 / 262_142, curved].contains(&weight.parse()?)
+        };
+        let memory_agrees = match mebibytes {
+            0 => version == "1" || memory == "max",
+            _ => memory == (mebibytes << 20).to_string(),
+        };
+        ensure!(
+            agrees && memory_agrees,
+            "{} is not {lines:?}",
+            self.resources()
+        );
+        Ok(())
+    }
+}
+
+fn container_name(index: usize) -> String {
+    format!("c{}", index + 1)
+}
+
+/// Starts the pod, as the strictest standard of security wants it.
+fn start(scene: &Scene, sizes: &[Size]) -> Result<Value> {
+    let container = |(index, size): (usize, &Size)| {
+        let security =
+            json!({"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}});
+        let fields = json!({"resources": size.resources(), "securityContext": security});
+        with(
+            scene.container(&container_name(index), "sleep 100000"),
+            fields,
+        )
+    };
+    let containers: Vec<Value> = sizes.iter().enumerate().map(container).collect();
+    let security = json!({"runAsNonRoot": true, "runAsUser": 1000, "seccompProfile": {"type": "RuntimeDefault"}});
+    let pod = scene.start(json!({"metadata": {"name": POD}, "spec": {"os": {"name": "linux"}, "restartPolicy": "OnFailure",
+        "terminationGracePeriodSeconds": 0, "securityContext": security, "containers": containers}}))?;
+    for container in items(&pod["spec"]["containers"]) {
+        holds(container, &json!({"resizePolicy": null}))?;
+    }
+    shows(&pod["spec"]["containers"], sizes)?;
+    reports(&pod, sizes)?;
+    in_cgroups(scene, sizes)?;
+    Ok(pod)
+}
+
+/// Containers, or their statuses, have these sizes and nothing else.
+fn shows(containers: &Value, sizes: &[Size]) -> Result<()> {
+    let found: Vec<Value> = items(containers)
+        .iter()
+        .map(|it| it["resources"].clone())
+        .collect();
+    let wanted: Vec<Value> = sizes.iter().map(|it| it.resources()).collect();
+    ensure!(
+        found == wanted,
+        "{} are not {}",
+        json!(found),
+        json!(wanted)
+    );
+    Ok(())
+}
+
+fn in_cgroups(scene: &Scene, sizes: &[Size]) -> Result<()> {
+    for (index, size) in sizes.iter().enumerate() {
+        let container = container_name(index);
+        size.is_in(&scene.exec(POD, &container, LOOK)?)
+            .context(container)?;
+    }
+    Ok(())
+}
+
+/// The statuses of the containers have these sizes, as what the node has set aside and as what is in force.
+fn reports(pod: &Value, sizes: &[Size]) -> Result<()> {
+    let statuses = &pod["status"]["containerStatuses"];
+    shows(statuses, sizes)?;
+    for status in items(statuses) {
+        holds(status, &json!({"restartCount": 0}))?;
+        ensure!(
+            status["allocatedResources"] == status["resources"]["requests"],
+            "{status}"
+        );
+    }
+    Ok(())
+}
+
+/// Clients take a change for done in the first moment in which its generation is observed and no condition speaks of it.
+/// So it must be done then, and nothing restarted for it.
+fn comes_into_force(scene: &Scene, changed: &Value, sizes: &[Size]) -> Result<()> {
+    shows(&changed["spec"]["containers"], sizes)?;
+    let mut watch = scene
+        .core("Pod")
+        .watch(&format!("?resourceVersion={}", revision(changed)?))?;
+    let observed = json!({"status": {"observedGeneration": changed["metadata"]["generation"]}});
+    loop {
+        let pod = sees(&mut watch, "MODIFIED", &observed)?;
+        let has = |type_: &str| condition(&pod, &json!({"type": type_})).is_ok();
+        if !has("PodResizePending") && !has("PodResizeInProgress") {
+            condition(&pod, &json!({"type": "Ready", "status": "True"}))?;
+            reports(&pod, sizes)?;
+            return in_cgroups(scene, sizes);
+        }
+    }
+}
+
+fn resize(scene: &Scene, sizes: &[Size]) -> Result<()> {
+    let named = |index| json!({"name": container_name(index)});
+    let order: Vec<Value> = (0..sizes.len()).map(named).collect();
+    let sized = |(named, size): (&Value, &Size)| {
+        with(named.clone(), json!({"resources": size.resources()}))
+    };
+    let containers: Vec<Value> = order.iter().zip(sizes).map(sized).collect();
+    let patch = json!({"spec": {"$setElementOrder/containers": order, "containers": containers}});
+    let patched = scene
+        .core("Pod")
+        .patch(&format!("{POD}/resize"), STRATEGIC, &patch)?;
+    comes_into_force(scene, &patched, sizes)
+}
+
+/// Starts with the first sizes, and goes through the others.
+fn through(scene: &Scene, stations: &[&[Size]]) -> Result<()> {
+    start(scene, stations[0])?;
+    for (number, sizes) in stations.iter().enumerate().skip(1) {
+        resize(scene, sizes).with_context(|| format!("change {number}"))?;
+    }
+    scene.core("Pod").delete(POD)?;
+    scene.core("Pod").loses(POD)
+}
+
+fn guaranteed(scene: &Scene, changed: [Amounts; 3]) -> Result<()> {
+    let first = [(20, 35), (22, 37), (24, 39)].map(|it| Size(it, it));
+    through(scene, &[&first, &changed.map(|it| Size(it, it)), &first])
+}
+
+fn various(scene: &Scene) -> Result<()> {
+    let first = [(20, 0), (0, 35), (20, 35), (20, 0), (0, 35)].map(|it| Size(it, NONE));
+    let then = [
+        Size((25, 0), (35, 0)),
+        Size((0, 30), (0, 50)),
+        Size((20, 30), NONE),
+        Size((15, 35), NONE),
+        Size((20, 40), NONE),
+    ];
+    through(scene, &[&first, &then])
+}
+
+/// The kernel cannot tell these apart; the status must.
+fn equivalents(scene: &Scene) -> Result<()> {
+    let first = [Size((2, 0), (10, 0))];
+    through(scene, &[&first, &[Size((1, 0), (5, 0))], &first])
+}
+
+fn replaced(scene: &Scene) -> Result<()> {
+    let (pods, resize) = (scene.core("Pod"), format!("{POD}/resize"));
+    holds(
+        &start(scene, &[Size((20, 35), NONE)])?["metadata"],
+        &json!({"generation": 1}),
+    )?;
+    let larger = Size((25, 40), NONE);
+    let pod = pods.update(&resize, &|pod| {
+        pod["spec"]["containers"][0]["resources"] = larger.resources()
+    })?;
+    holds(&pod["metadata"], &json!({"generation": 2}))?;
+    comes_into_force(scene, &pod, &[larger])?;
+    until("the subresource is the whole pod", &|| {
+        let (whole, part) = (pods.get(POD)?, pods.dynamic().get(&resize)?);
+        ensure!(whole == part, "{whole} is not {part}");
+        Ok(())
+    })
+}

@@ -1,0 +1,195 @@
+//! Webhooks that are asked only where their conditions hold.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+
+use anyhow::{Context, Result, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rcgen::{CertificateParams, KeyPair};
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
+use rustls_pki_types::PrivateKeyDer;
+use serde_json::{Value, json};
+
+use crate::objects::{holds, refused, text, until, with};
+use crate::policies::ADMISSION;
+use crate::{Case, PATIENCE, Scene};
+
+pub const CASES: &[Case] = &[
+    (
+        "AdmissionWebhook should mutate everything except 'skip-me' configmaps",
+        skipped,
+    ),
+    (
+        "AdmissionWebhook should be able to create and update mutating webhook configurations with match conditions",
+        |scene| kept(scene, MUTATING),
+    ),
+    (
+        "AdmissionWebhook should be able to create and update validating webhook configurations with match conditions",
+        |scene| kept(scene, VALIDATING),
+    ),
+    (
+        "AdmissionWebhook should reject mutating webhook configurations with invalid match conditions",
+        |scene| malformed(scene, MUTATING),
+    ),
+    (
+        "AdmissionWebhook should reject validating webhook configurations with invalid match conditions",
+        |scene| malformed(scene, VALIDATING),
+    ),
+];
+
+const MUTATING: &str = "MutatingWebhookConfiguration";
+const VALIDATING: &str = "ValidatingWebhookConfiguration";
+
+/// A server of the test behind the Service `hook`, where the cluster's machines reach the one that they are all on.
+pub struct Webhook {
+    /// How a configuration names it.
+    pub client: Value,
+}
+
+impl Webhook {
+    /// Answers the request of each review with the response that `respond` makes of it, until the test's process ends.
+    pub fn start(scene: &Scene, respond: fn(&Value) -> Value) -> Result<Webhook> {
+        let address = &scene.cluster.state()?["gateway"];
+        let listener = TcpListener::bind((text(address), 0))?;
+        let port = listener.local_addr()?.port();
+        let key = KeyPair::generate()?;
+        let certificate =
+            CertificateParams::new([format!("hook.{}.svc", scene.namespace)])?.self_signed(&key)?;
+        let private = PrivateKeyDer::try_from(key.serialize_der()).map_err(anyhow::Error::msg)?;
+        let config =
+            ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+                .with_safe_default_protocol_versions()?
+                .with_no_client_auth()
+                .with_single_cert(vec![certificate.der().clone()], private)?;
+        let config = Arc::new(config);
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let config = config.clone();
+                std::thread::spawn(move || {
+                    if let Err(error) = answer(config, stream, respond) {
+                        println!("a webhook: {error:#}");
+                    }
+                });
+            }
+        });
+        scene.core("Service").create(json!({"metadata": {"name": "hook"}, "spec": {"ports": [{"name": "https", "port": 8443}]}}))?;
+        scene.local("discovery.k8s.io/v1", "EndpointSlice").create(json!({
+            "metadata": {"name": "hook", "labels": {"kubernetes.io/service-name": "hook"}}, "addressType": "IPv4",
+            "endpoints": [{"addresses": [address]}], "ports": [{"name": "https", "port": port}]}))?;
+        Ok(Webhook {
+            client: with(
+                client(scene),
+                json!({"caBundle": STANDARD.encode(certificate.pem())}),
+            ),
+        })
+    }
+}
+
+fn client(scene: &Scene) -> Value {
+    json!({"service": {"namespace": scene.namespace, "name": "hook", "path": "/review", "port": 8443}})
+}
+
+fn answer(
+    config: Arc<ServerConfig>,
+    stream: TcpStream,
+    respond: fn(&Value) -> Value,
+) -> Result<()> {
+    stream.set_read_timeout(Some(PATIENCE))?;
+    let mut stream = BufReader::new(StreamOwned::new(ServerConnection::new(config)?, stream));
+    let head = stream
+        .by_ref()
+        .lines()
+        .map_while(Result::ok)
+        .take_while(|line| !line.is_empty());
+    let length = head
+        .filter_map(|line| {
+            line.to_lowercase()
+                .strip_prefix("content-length: ")?
+                .parse()
+                .ok()
+        })
+        .last();
+    let mut body = vec![0; length.context("a request without a length")?];
+    stream.read_exact(&mut body)?;
+    let review: Value = serde_json::from_slice(&body)?;
+    let response = with(
+        respond(&review["request"]),
+        json!({"uid": review["request"]["uid"]}),
+    );
+    let body =
+        json!({"apiVersion": review["apiVersion"], "kind": review["kind"], "response": response})
+            .to_string();
+    let head = format!(
+        "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
+        body.len()
+    );
+    let stream = stream.get_mut();
+    stream.write_all((head + &body).as_bytes())?;
+    stream.conn.send_close_notify();
+    Ok(stream.flush()?)
+}
+
+/// For the new ConfigMaps of the case's namespace.
+fn configuration(scene: &Scene, client: &Value, conditions: &Value) -> Value {
+    let rule = json!({"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]});
+    json!({"metadata": {"name": scene.namespace}, "webhooks": [{"name": "maps.example.com", "rules": [rule], "clientConfig": client,
+        "sideEffects": "None", "admissionReviewVersions": ["v1", "v1beta1"], "namespaceSelector": scene.selector(), "matchConditions": conditions}]})
+}
+
+fn kept(scene: &Scene, kind: &str) -> Result<()> {
+    let configurations = scene.global(ADMISSION, kind);
+    let [one, two] = ["north", "south"].map(
+        |it| json!({"name": it, "expression": format!("object.metadata.namespace == '{it}'")}),
+    );
+    let has = |conditions: Value| {
+        holds(
+            &configurations.get(&scene.namespace)?,
+            &json!({"webhooks": [{"matchConditions": conditions}]}),
+        )
+    };
+    configurations.create(configuration(scene, &client(scene), &json!([one])))?;
+    has(json!([one]))?;
+    configurations.update(&scene.namespace, &|it| {
+        it["webhooks"][0]["matchConditions"] = json!([one, two])
+    })?;
+    has(json!([one, two]))?;
+    configurations.delete(&scene.namespace).map(drop)
+}
+
+fn malformed(scene: &Scene, kind: &str) -> Result<()> {
+    let conditions = json!([{"name": "nonsense", "expression": "... [] no expression"}]);
+    let outcome =
+        scene
+            .global(ADMISSION, kind)
+            .create(configuration(scene, &client(scene), &conditions));
+    let status = refused(outcome, 422, "Invalid")?;
+    ensure!(
+        text(&status["message"]).contains("compilation failed"),
+        "{status}"
+    );
+    Ok(())
+}
+
+fn skipped(scene: &Scene) -> Result<()> {
+    let webhook = Webhook::start(scene, |_| {
+        let steps = json!([{"op": "add", "path": "/data/added", "value": "yes"}]);
+        json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(steps.to_string())})
+    })?;
+    let conditions =
+        json!([{"name": "skip-me", "expression": "object.metadata.name != 'skip-me'"}]);
+    let configurations = scene.global(ADMISSION, MUTATING);
+    configurations.create(configuration(scene, &webhook.client, &conditions))?;
+    let data_of = |name: &str| -> Result<Value> {
+        let maps = scene.core("ConfigMap");
+        let mut made = maps.create(json!({"metadata": {"name": name}, "data": {"own": "yes"}}))?;
+        maps.delete(name)?;
+        Ok(made["data"].take())
+    };
+    until("the webhook is asked", &|| {
+        holds(&data_of("other")?, &json!({"own": "yes", "added": "yes"}))
+    })?;
+    holds(&data_of("skip-me")?, &json!({"own": "yes", "added": null}))?;
+    configurations.delete(&scene.namespace).map(drop)
+}

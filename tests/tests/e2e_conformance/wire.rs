@@ -1,0 +1,275 @@
+//! The connection to a server as Go's client uses it: kept open, with bodies as protobuf or JSON, watches, and commands in
+//! containers over a WebSocket.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use anyhow::{Context, Result, bail, ensure};
+use e2e::rest::{Credential, Rest};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use serde_json::Value;
+use trireme_model::protobuf;
+
+use crate::PATIENCE;
+
+pub const JSON: &str = "application/json";
+pub const PROTOBUF: &str = protobuf::MEDIA_TYPE;
+
+type Stream = BufReader<StreamOwned<ClientConnection, TcpStream>>;
+
+pub struct Wire {
+    address: SocketAddr,
+    config: Arc<ClientConfig>,
+    idle: Mutex<Option<Stream>>,
+}
+
+/// What a server said instead of doing it.
+#[derive(Debug)]
+pub struct Refusal {
+    pub code: u16,
+    pub status: Value,
+}
+
+impl std::fmt::Display for Refusal {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "{}: {}", self.code, self.status)
+    }
+}
+
+impl std::error::Error for Refusal {}
+
+/// An answer whose head has been read; it reads as its body.
+pub struct Answer {
+    code: u16,
+    pub media_type: String,
+    stream: Stream,
+    chunked: bool,
+    /// Bytes until the end of the body, or of the chunk.
+    left: usize,
+}
+
+impl Wire {
+    pub fn new(rest: &Rest) -> Result<Wire> {
+        let Credential::Certificate { certificate, key } = &rest.credential else {
+            bail!("the kubeconfig has no certificate");
+        };
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(&rest.authority)?)?;
+        let chain = CertificateDer::pem_file_iter(certificate)?.collect::<Result<_, _>>()?;
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let config = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots)
+            .with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(key)?)?;
+        Ok(Wire {
+            address: rest.server.trim_start_matches("https://").parse()?,
+            config: Arc::new(config),
+            idle: Mutex::default(),
+        })
+    }
+
+    fn connect(&self) -> Result<Stream> {
+        let socket = TcpStream::connect(self.address)?;
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(PATIENCE))?;
+        let connection = ClientConnection::new(self.config.clone(), self.address.ip().into())?;
+        Ok(BufReader::new(StreamOwned::new(connection, socket)))
+    }
+
+    /// `line` is method and path, `headers` are whole lines. A refusal is an error.
+    fn begin(&self, mut stream: Stream, line: &str, headers: &str, body: &[u8]) -> Result<Answer> {
+        let head = format!(
+            "{line} HTTP/1.1\r\nhost: {}\r\nuser-agent: conformance/1\r\n{headers}content-length: {}\r\n\r\n",
+            self.address,
+            body.len()
+        );
+        stream
+            .get_mut()
+            .write_all(&[head.as_bytes(), body].concat())?;
+        stream.get_mut().flush()?;
+        let first = line_of(&mut stream)?;
+        let mut answer = Answer {
+            code: first.split(' ').nth(1).context("no answer")?.parse()?,
+            media_type: String::new(),
+            stream,
+            chunked: false,
+            left: 0,
+        };
+        while let Some((name, value)) = line_of(&mut answer.stream)?.split_once(": ") {
+            match &*name.to_ascii_lowercase() {
+                "content-type" => answer.media_type = value.to_owned(),
+                "content-length" => answer.left = value.parse()?,
+                "transfer-encoding" => answer.chunked = true,
+                _ => {}
+            }
+        }
+        if answer.code >= 300 {
+            let (code, status) = (answer.code, answer.document()?);
+            return Err(Refusal { code, status }.into());
+        }
+        Ok(answer)
+    }
+
+    /// One request; answers the media type and the bytes that came.
+    pub fn bytes(
+        &self,
+        line: &str,
+        accept: &str,
+        body: Option<(&str, &Value)>,
+    ) -> Result<(String, Vec<u8>)> {
+        let mut headers = format!("accept: {accept}\r\n");
+        let mut bytes = Vec::new();
+        if let Some((media_type, body)) = body {
+            headers.push_str(&format!("content-type: {media_type}\r\n"));
+            bytes = match media_type {
+                PROTOBUF => protobuf::encode(body).map_err(anyhow::Error::msg)?,
+                _ => body.to_string().into_bytes(),
+            };
+        }
+        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let stream = idle.take().map_or_else(|| self.connect(), Ok)?;
+        let answer = self.begin(stream, line, &headers, &bytes);
+        let mut answer = answer.with_context(|| line.to_owned())?;
+        bytes.clear();
+        answer.read_to_end(&mut bytes)?;
+        *idle = Some(answer.stream);
+        Ok((answer.media_type, bytes))
+    }
+
+    pub fn ask(&self, line: &str, accept: &str, body: Option<(&str, &Value)>) -> Result<Value> {
+        let (media_type, bytes) = self.bytes(line, accept, body)?;
+        decode(&media_type, &bytes).with_context(|| line.to_owned())
+    }
+
+    /// An answer that goes on, on a connection of its own.
+    pub fn follow(&self, path: &str, accept: &str) -> Result<Answer> {
+        let (line, headers) = (format!("GET {path}"), format!("accept: {accept}\r\n"));
+        self.begin(self.connect()?, &line, &headers, &[])
+            .context(line)
+    }
+
+    /// What a command writes, which must end well. `path` is that of `exec`, with its query.
+    pub fn exec(&self, path: &str) -> Result<String> {
+        let headers = "connection: Upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
+            sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\nsec-websocket-protocol: v5.channel.k8s.io\r\n";
+        let answer = self.begin(self.connect()?, &format!("GET {path}"), headers, &[])?;
+        ensure!(answer.code == 101, "exec was answered with {}", answer.code);
+        let mut stream = answer.stream;
+        let mut written = Vec::new();
+        loop {
+            let [operation, length] = exactly(&mut stream)?;
+            let length = match length {
+                126 => usize::from(u16::from_be_bytes(exactly(&mut stream)?)),
+                127 => usize::try_from(u64::from_be_bytes(exactly(&mut stream)?))?,
+                short => usize::from(short),
+            };
+            let mut frame = vec![0; length];
+            stream.read_exact(&mut frame)?;
+            // The first byte of a binary frame names its channel: output, errors, and how it ended.
+            match (operation & 0x0f, frame.split_first()) {
+                (2, Some((1 | 2, bytes))) => written.extend_from_slice(bytes),
+                (2, Some((3, status))) if !status.is_empty() => {
+                    let status: Value = serde_json::from_slice(status)?;
+                    let written = String::from_utf8(written)?;
+                    ensure!(status["status"] == "Success", "{written}{status}");
+                    return Ok(written);
+                }
+                (8, _) => bail!("exec ended without a status"),
+                _ => {}
+            }
+        }
+    }
+}
+
+impl Answer {
+    fn document(&mut self) -> Result<Value> {
+        let mut bytes = Vec::new();
+        self.read_to_end(&mut bytes)?;
+        decode(&self.media_type, &bytes)
+    }
+
+    /// The next event of a watch: its type and its object.
+    pub fn event(&mut self) -> Result<(String, Value)> {
+        if !self.media_type.starts_with(PROTOBUF) {
+            let mut events = serde_json::Deserializer::from_reader(self).into_iter();
+            let mut event: Value = events.next().context("the watch has ended")??;
+            let type_ = event["type"].as_str().context("an event without a type")?;
+            return Ok((type_.to_owned(), event["object"].take()));
+        }
+        let mut frame = vec![0; usize::try_from(u32::from_be_bytes(exactly(self)?))?];
+        self.read_exact(&mut frame)?;
+        let (type_, rest) = field(1, &frame)?;
+        let (object, _) = field(1, field(2, rest)?.0)?;
+        Ok((
+            String::from_utf8(type_.to_vec())?,
+            decode(PROTOBUF, object)?,
+        ))
+    }
+}
+
+impl Read for Answer {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        if self.left == 0 && self.chunked {
+            let mut size = line_of(&mut self.stream)?;
+            if size.is_empty() {
+                size = line_of(&mut self.stream)?;
+            }
+            self.left = usize::from_str_radix(&size, 16).map_err(std::io::Error::other)?;
+            if self.left == 0 {
+                self.chunked = false;
+                line_of(&mut self.stream)?;
+            }
+        }
+        let most = buffer.len().min(self.left);
+        if most == 0 {
+            return Ok(0);
+        }
+        let count = self.stream.read(&mut buffer[..most])?;
+        self.left -= count;
+        Ok(count)
+    }
+}
+
+fn decode(media_type: &str, bytes: &[u8]) -> Result<Value> {
+    match media_type.starts_with(PROTOBUF) {
+        true => protobuf::decode(bytes).map_err(anyhow::Error::msg),
+        false => serde_json::from_slice(bytes)
+            .with_context(|| format!("{media_type}: {}", String::from_utf8_lossy(bytes))),
+    }
+}
+
+/// The bytes of the field that a message begins with, and what follows them.
+fn field(number: u8, message: &[u8]) -> Result<(&[u8], &[u8])> {
+    let rest = message.strip_prefix(&[number << 3 | 2]);
+    let rest = rest.with_context(|| format!("an event lacks its field {number}"))?;
+    let last = rest.iter().position(|byte| byte & 0x80 == 0);
+    let (digits, rest) = rest.split_at(last.context("no length")? + 1);
+    let digits = digits.iter().rev();
+    let length = digits.fold(0, |length, digit| length << 7 | usize::from(digit & 0x7f));
+    rest.split_at_checked(length).context("an event is cut off")
+}
+
+fn exactly<const COUNT: usize>(from: &mut dyn Read) -> Result<[u8; COUNT]> {
+    let mut bytes = [0; COUNT];
+    from.read_exact(&mut bytes)?;
+    Ok(bytes)
+}
+
+fn line_of(stream: &mut Stream) -> std::io::Result<String> {
+    let mut line = String::new();
+    stream.read_line(&mut line)?;
+    line.truncate(line.trim_end().len());
+    Ok(line)
+}
+
+/// A text as a value in a query.
+pub fn escaped(text: &str) -> String {
+    let escape = |byte: u8| match byte.is_ascii_alphanumeric() {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    text.bytes().map(escape).collect()
+}
