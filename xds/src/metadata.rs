@@ -11,6 +11,8 @@ use crate::pb::google::protobuf::{ListValue, Struct, Value};
 pub const ISTIO: &str = "istio";
 /// Istio's field of a cluster whose service is outside the mesh.
 pub const EXTERNAL: &str = "external";
+/// Ours, of a cluster that speaks as the client: only for gRPC. Envoy and older proxies pass it over.
+pub const GRPC_ALONE: &str = "grpc_alone";
 /// The key of `filter_metadata` below which Envoy looks for an endpoint's subset labels.
 pub const ENVOY_LB: &str = "envoy.lb";
 /// The key of `filter_metadata` below which Envoy looks for what chooses a transport socket.
@@ -149,7 +151,17 @@ pub fn set_services(metadata: &mut Option<Metadata>, services: &[Service]) {
 
 /// Whether a cluster stands for what is outside the mesh.
 pub fn is_external(metadata: Option<&Metadata>) -> bool {
-    let told = filter(metadata, ISTIO).and_then(|fields| fields.fields.get(EXTERNAL));
+    is_set(metadata, EXTERNAL)
+}
+
+/// Says of a field below Istio's key that it is so.
+pub fn set_true(metadata: &mut Option<Metadata>, field: &str) {
+    let kind = Some(Kind::BoolValue(true));
+    set(metadata, ISTIO, field, Value { kind });
+}
+
+pub fn is_set(metadata: Option<&Metadata>, field: &str) -> bool {
+    let told = filter(metadata, ISTIO).and_then(|fields| fields.fields.get(field));
     matches!(
         told.and_then(|value| value.kind.as_ref()),
         Some(Kind::BoolValue(true))

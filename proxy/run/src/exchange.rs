@@ -222,7 +222,10 @@ impl Running {
             _ if self.exchange.upgrade().is_some() => Some(false),
             HttpProtocol::Http1 => Some(false),
             HttpProtocol::Http2 => Some(true),
-            HttpProtocol::Downstream => Some(http.connection.protocol == Spoken::Http2),
+            HttpProtocol::DownstreamForGrpc if !self.exchange.is_grpc() => Some(false),
+            HttpProtocol::Downstream | HttpProtocol::DownstreamForGrpc => {
+                Some(http.connection.protocol == Spoken::Http2)
+            }
             HttpProtocol::Alpn => None,
         };
         let authority = Some(self.exchange.head().authority());

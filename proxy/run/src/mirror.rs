@@ -30,7 +30,10 @@ async fn answered(http: &Rc<HttpConnection>, mirrored: Mirrored, body: Bytes) {
     let protocol = match mirrored.cluster.config.http.protocol {
         HttpProtocol::Http1 => Some(false),
         HttpProtocol::Http2 => Some(true),
-        HttpProtocol::Downstream => Some(http.connection.protocol == Protocol::Http2),
+        HttpProtocol::DownstreamForGrpc if !mirrored.head.is_grpc() => Some(false),
+        HttpProtocol::Downstream | HttpProtocol::DownstreamForGrpc => {
+            Some(http.connection.protocol == Protocol::Http2)
+        }
         HttpProtocol::Alpn => None,
     };
     let authority = mirrored.head.authority().to_owned();

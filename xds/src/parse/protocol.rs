@@ -9,7 +9,7 @@ use crate::pb::envoy::config::cluster::v3::Cluster;
 use crate::pb::envoy::config::core::v3 as core;
 use crate::pb::envoy::extensions::upstreams::http::v3 as proto;
 use crate::pb::envoy::extensions::upstreams::tcp::v3::TcpProtocolOptions;
-use crate::{type_url, unpack};
+use crate::{metadata, type_url, unpack};
 
 /// The key under which Envoy looks for options of HTTP.
 const KEY: &str = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
@@ -35,6 +35,11 @@ pub(super) fn options(message: &Cluster) -> Outcome<HttpProtocolOptions> {
             0,
             name,
         )?;
+    }
+    if options.protocol == HttpProtocol::Downstream
+        && metadata::is_set(message.metadata.as_ref(), metadata::GRPC_ALONE)
+    {
+        options.protocol = HttpProtocol::DownstreamForGrpc;
     }
     Ok(options)
 }

@@ -395,6 +395,8 @@ pub enum HttpProtocol {
     Http2,
     /// What the client speaks (`use_downstream_protocol_config`).
     Downstream,
+    /// The same for gRPC, and HTTP/1.1 for all else.
+    DownstreamForGrpc,
     /// What ALPN says (`auto_config`).
     Alpn,
 }

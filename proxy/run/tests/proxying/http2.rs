@@ -160,6 +160,28 @@ fn http2_becomes_http1() {
 }
 
 #[test]
+fn a_gateway_keeps_http2_for_grpc_alone() {
+    run(async {
+        let old = answering(|_| ok("by HTTP/1.1")).await.address;
+        for (back, content, wanted) in [
+            (old, "text/plain", "by HTTP/1.1"),
+            (upstream().await, "application/grpc", "bodyshop"),
+        ] {
+            let mut back = cluster("back", &[back]);
+            back.http.protocol = HttpProtocol::DownstreamForGrpc;
+            let action = RouteAction::Forward(Box::new(forward("back")));
+            let proxy = http(vec![route("/", action)], vec![back]).await;
+            let mut request = request("/", "body");
+            let content = content.parse().expect("value");
+            request.headers_mut().insert("content-type", content);
+            let answer = connect(&proxy).await.send_request(request).await;
+            let body = answer.expect("answer").into_body().collect().await;
+            assert_eq!(body.expect("body").to_bytes(), wanted);
+        }
+    });
+}
+
+#[test]
 fn draining_says_goaway_and_finishes_streams() {
     run(async {
         let gate = Rc::new(tokio::sync::Notify::new());

@@ -130,7 +130,7 @@ fn build(
         }
         DiscoveryType::OriginalDst | DiscoveryType::Static => {}
     }
-    speak(&mut draft, port, &policy, view);
+    speak(&mut draft, port, &policy, view, scope.key.role);
     draft.stands_for(&[service]);
     policy::apply(&mut draft, &view.mesh, &policy);
     let least_request = pb::cluster::LbPolicy::LeastRequest as i32;
@@ -164,15 +164,12 @@ fn annotate(draft: &mut Draft, service: &Service, port: &Port, subset: &str) {
     };
     metadata::set(metadata, metadata::ISTIO, "default_original_port", port);
     if service.mesh_external {
-        let external = Value {
-            kind: Some(Kind::BoolValue(true)),
-        };
-        metadata::set(metadata, metadata::ISTIO, metadata::EXTERNAL, external);
+        metadata::set_true(metadata, metadata::EXTERNAL);
     }
 }
 
 /// Which HTTP is spoken upstream.
-fn speak(draft: &mut Draft, port: &Port, policy: &TrafficPolicy, view: &View) {
+fn speak(draft: &mut Draft, port: &Port, policy: &TrafficPolicy, view: &View, role: Role) {
     use trireme_model::istio::H2UpgradePolicy;
     let http = policy
         .connection_pool
@@ -191,6 +188,10 @@ fn speak(draft: &mut Draft, port: &Port, policy: &TrafficPolicy, view: &View) {
         draft.speak_http2();
     } else if as_client || port.protocol == Protocol::Auto {
         draft.speak_as_client();
+        // A sidecar's client has chosen for the service, a gateway's for the gateway: browsers take HTTP/2 wherever there is TLS.
+        if role == Role::Router && !as_client {
+            metadata::set_true(&mut draft.cluster.metadata, metadata::GRPC_ALONE);
+        }
     }
 }
 

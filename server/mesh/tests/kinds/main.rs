@@ -2,6 +2,7 @@
 
 mod authorization;
 mod options;
+mod protocols;
 mod scenarios;
 mod statuses;
 #[path = "../support/mod.rs"]
