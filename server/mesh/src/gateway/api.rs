@@ -6,6 +6,7 @@
 
 mod attachment;
 mod deployment;
+mod features;
 mod hosts;
 mod rule;
 mod status;

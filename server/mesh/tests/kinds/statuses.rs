@@ -111,3 +111,20 @@ fn what_is_somebody_elses_is_left_alone() {
         "NoResources"
     );
 }
+
+#[test]
+fn a_class_says_what_it_can_do() {
+    let shared = OWN.replace("istio", "trireme");
+    for (class, text, has_own_ports) in [("istio", OWN, true), ("trireme", &shared, false)] {
+        let all = &mut objects(text).unwrap();
+        settle(all);
+        let told = &find(all, "GatewayClass", class)["status"]["supportedFeatures"];
+        let told = told.as_array().unwrap().iter();
+        let names: Vec<&str> = told.map(|it| it["name"].as_str().unwrap()).collect();
+        assert!(names.is_sorted(), "{names:?}");
+        for core in ["Gateway", "HTTPRoute", "GRPCRoute", "TLSRoute"] {
+            assert!(names.contains(&core), "{core}");
+        }
+        assert_eq!(names.contains(&"GatewayPort8080"), has_own_ports);
+    }
+}

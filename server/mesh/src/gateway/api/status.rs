@@ -8,7 +8,7 @@ use trireme_model::istio::gateway_api::{CONTROLLER, GROUP, GatewayClass, Listene
 use trireme_model::kinds::{self, Kind};
 
 use super::attachment::{AnyRoute, attached, kinds_of};
-use super::{Fault, Served, deployment, route_kinds, rule};
+use super::{Fault, Served, deployment, features, route_kinds, rule};
 use crate::gateway::servers;
 use crate::mesh::Mesh;
 use crate::route::Context;
@@ -177,7 +177,9 @@ fn of_class(object: &GatewayClass, now: Timestamp) -> Option<Intent> {
         )
     });
     let conditions = writer.conditions(Some(writer.before()), vec![unless("Accepted", fault)]);
-    writer.write(kinds::GATEWAY_CLASS, json!({"conditions": conditions}))
+    let features = features::of_class(object.name());
+    let status = json!({"conditions": conditions, "supportedFeatures": features});
+    writer.write(kinds::GATEWAY_CLASS, status)
 }
 
 fn of_gateway(view: &View, gateway: &Served<'_>, now: Timestamp) -> Option<Intent> {
