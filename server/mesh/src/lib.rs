@@ -59,6 +59,7 @@ pub use locality::Locality;
 pub use mesh::Mesh;
 pub use mesh_config::MeshConfig;
 pub use resource::{Resource, Subscription};
+pub use scope::Scope;
 pub use sight::Sight;
 pub use stale::{Affected, Stale, Types};
 pub use trireme_decide::{Change, ObjectKey};

@@ -323,8 +323,8 @@ impl Mesh {
             .collect()
     }
 
-    /// `None` where the workload does not see the service, or its endpoints are not sent apart.
-    fn assignment(&self, scope: &Scope, workload: &Workload, name: &str) -> Option<Resource> {
+    /// The endpoints of one cluster. `None` where the workload does not see the service, or its endpoints are not sent apart.
+    pub fn assignment(&self, scope: &Scope, workload: &Workload, name: &str) -> Option<Resource> {
         let (number, subset, host) = cluster::parse_name(name)?;
         let service = scope.service(host)?;
         let port = service.port(number)?;

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use trireme_mesh::{
-    Affected, Authority, Change, Mesh, Sight, Stale, Subscription, Types, Workload as MeshWorkload,
+    Affected, Authority, Change, Mesh, Scope, Sight, Stale, Subscription, Types,
+    Workload as MeshWorkload,
 };
 use trireme_model::kinds::Kind as ObjectKind;
 use trireme_xds::Kind;
@@ -227,6 +228,7 @@ impl Workload for Member {
             issue: self.shared.issue.get(),
             node: &self.node,
             made: &mut made,
+            scope: None,
         });
     }
 }
@@ -289,6 +291,8 @@ struct Seen<'a> {
     issue: Option<&'a Issue>,
     node: &'a Node,
     made: &'a mut Made,
+    /// Found once: a stream that begins asks for the endpoints of every cluster.
+    scope: Option<Arc<Scope>>,
 }
 
 impl Seen<'_> {
@@ -375,6 +379,12 @@ impl View for Seen<'_> {
         }
         if kind == Kind::Secret && name == trireme_mesh::mutual::OWN {
             return self.own();
+        }
+        if kind == Kind::Endpoint {
+            let (mesh, workload) = (self.mesh, &self.made.workload);
+            let scope = self.scope.get_or_insert_with(|| mesh.scope(workload));
+            let found = mesh.assignment(scope, workload, name);
+            return found.map(|resource| Arc::new(resource_of(kind, resource)));
         }
         let names = Subscription::Names(BTreeSet::from([name.to_owned()]));
         let generated = self.mesh.generate(&self.made.workload, kind, &names);
