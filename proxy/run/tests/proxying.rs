@@ -9,6 +9,7 @@ mod proxying {
     pub mod identity;
     pub mod names;
     pub mod network;
+    pub mod pools;
     pub mod requests;
     pub mod retries;
     pub mod support;

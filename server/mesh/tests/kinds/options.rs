@@ -1,7 +1,7 @@
 //! The mesh's options: each that is read makes a difference, and of each that is not, its author is told.
 
 use serde_json::{Value, json};
-use trireme_mesh::{Change, MeshConfig};
+use trireme_mesh::{Change, Kind, MeshConfig};
 use trireme_model::kinds;
 
 use crate::scenarios::workload;
@@ -89,6 +89,8 @@ fn seldom_used_fields_of_objects_make_a_difference() {
     let server = "kind: Gateway\nmetadata: {name: g}\nspec: {selector: {istio: ingressgateway}, servers: [{hosts: ['*'],
       port: {number: 443, name: https, protocol: HTTPS}, tls: {mode: MUTUAL, credentialName: c, FIELD}}]}";
     let rule = "kind: DestinationRule\nmetadata: {name: r}\nspec: {host: bare, trafficPolicy: {connectionPool: {http: {maxRetries: 1, FIELD}}}}";
+    let tcp_rule = rule.replace("http: {maxRetries", "tcp: {maxConnections");
+    let whole_rule = rule.replace("FIELD}}", "}}, FIELD");
     let service = "kind: Service\nmetadata: {name: near}\nspec: {clusterIP: 10.96.0.9, selector: {app: near}, ports: [{port: 80}], FIELD}
 ---\nkind: Pods\nmetadata: {name: near}\nlabels: {app: near}\naddresses: [10.42.1.1]\nnode: other";
     let digest = format!("verifyCertificateHash: [{}]", "ab".repeat(32));
@@ -100,6 +102,9 @@ fn seldom_used_fields_of_objects_make_a_difference() {
         ),
         ("gate", server, digest.as_str()),
         ("web", rule, "maxConcurrentStreams: 7"),
+        ("web", &tcp_rule, "maxConnectionDuration: 1m"),
+        ("web", &tcp_rule, "tcpKeepalive: {time: 1m}"),
+        ("web", &whole_rule, "proxyProtocol: {version: V2}"),
         ("web", service, "internalTrafficPolicy: Local"),
     ] {
         let [with, without] = [field, ""].map(|field| {
@@ -113,4 +118,29 @@ fn seldom_used_fields_of_objects_make_a_difference() {
         });
         assert!(with != without, "{field}");
     }
+}
+
+#[test]
+fn nothing_passes_an_egress_proxy_by() {
+    let sidecar =
+        "kind: Sidecar\nmetadata: {name: default}\nspec: {egress: [{hosts: ['*/*']}], FIELD}
+---\nkind: ServiceEntry\nmetadata: {name: known}
+spec: {hosts: [known.test], resolution: DNS, ports: [{number: 443, name: tls, protocol: TLS}]}";
+    let proxy = "outboundTrafficPolicy: {mode: ALLOW_ANY, egressProxy: {host: bare.default.svc.cluster.local, port: {number: 80}}}";
+    // Those that lead out, for requests, for TLS and for whatever else.
+    let direct = |field: &str| -> Vec<String> {
+        let mesh = crate::cluster(&sidecar.replace("FIELD", field));
+        let sent = support::everything(&mesh, &workload(&mesh, "web")).into_iter();
+        sent.filter(|(kind, it)| {
+            let text = String::from_utf8_lossy(&it.body.value).replace("InboundPassthrough", "");
+            *kind != Kind::Cluster && text.contains("PassthroughCluster")
+        })
+        .map(|(_, it)| it.name)
+        .collect()
+    };
+    let without = direct("");
+    for name in ["80", "0.0.0.0_443", "virtualOutbound"] {
+        assert!(without.iter().any(|it| it == name), "{name}: {without:?}");
+    }
+    assert_eq!(direct(proxy), [""; 0]);
 }
