@@ -1,6 +1,7 @@
 //! The dashboard, `trireme mesh top` and `tap`, and the files for Prometheus and Grafana, on three servers with a small shop
 //! (`shop.yaml`). What a user does in Chromium is in `tour.py`; it leaves the manual's pictures where `TRIREME_PICTURES` says.
 
+mod alerts;
 mod commands;
 mod monitoring;
 mod rights;
@@ -84,11 +85,15 @@ impl Shop {
 
     fn all(&self) -> Result<()> {
         self.open()?;
+        let prometheus = monitoring::Prometheus::start(self)?;
         commands::top(self)?;
         commands::tap(self)?;
         commands::refusals(self)?;
         monitoring::names_only_series_that_exist(self)?;
         rights::users_see_their_namespaces(self)?;
+        prometheus.draws_every_panel()?;
+        prometheus.warns_of_what_is_wrong_in_the_shop()?;
+        drop(prometheus);
         let mut relay = Command::new(trireme()?);
         relay.args(["dashboard", "--data"]).arg(self.cluster.data());
         let mut relay = Running(relay.stdout(Stdio::piped()).spawn()?);

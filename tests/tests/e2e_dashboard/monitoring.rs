@@ -1,11 +1,181 @@
-//! The board and the alerts of `packaging/monitoring`.
+//! The board and the alerts of `packaging/monitoring`, with a Prometheus that scrapes the shop's cluster.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::path::PathBuf;
+use std::process::Command;
 
-use anyhow::{Result, ensure};
-use serde_json::Value;
+use anyhow::{Context, Result, bail, ensure};
+use e2e::rest::Credential;
+use e2e::{eventually, http};
+use serde_json::{Value, json};
 
-use crate::Shop;
+use crate::{PATIENCE, Running, Shop};
+
+/// In the test's own network.
+const ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 9090));
+
+pub fn file(name: &str) -> Result<PathBuf> {
+    Ok(std::fs::canonicalize("../packaging/monitoring")?.join(name))
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// Where the API leads to the metrics of two proxies and of their nodes.
+fn paths(shop: &Shop) -> Result<BTreeSet<String>> {
+    let mut paths = BTreeSet::new();
+    for app in ["app=visitor", "app=checkout"] {
+        let pods = shop
+            .kubectl
+            .json(&["get", "pods", "-n", "shop", "-l", app])?;
+        let pod = &pods["items"][0];
+        let [name, node] = [&pod["metadata"]["name"], &pod["spec"]["nodeName"]]
+            .map(|it| it.as_str().unwrap_or_default());
+        paths.extend([
+            format!("/api/v1/namespaces/shop/pods/{name}:15090/proxy/stats/prometheus"),
+            format!("/api/v1/nodes/{node}/proxy/metrics/resource"),
+        ]);
+    }
+    Ok(paths)
+}
+
+pub struct Prometheus {
+    _process: Running,
+    log: PathBuf,
+    targets: usize,
+}
+
+impl Prometheus {
+    pub fn start(shop: &Shop) -> Result<Prometheus> {
+        let Credential::Certificate { certificate, key } = &shop.admin.credential else {
+            bail!("the administrator has no certificate");
+        };
+        let mut targets = Vec::new();
+        for name in ["server-1", "server-2", "server-3"] {
+            let machine = shop.cluster.machine(name)?;
+            let address = machine["address"].as_str().context("an address")?;
+            targets.push(json!({"targets": [format!("{address}:6443")]}));
+        }
+        let api = targets[0]["targets"].clone();
+        targets.extend(paths(shop)?.iter().map(
+            |path| json!({"targets": api, "labels": {"__metrics_path__": path, "instance": path}}),
+        ));
+        let configuration = json!({
+            "global": {"scrape_interval": "3s", "evaluation_interval": "2s"},
+            "rule_files": [file("alerts.yaml")?],
+            "scrape_configs": [{
+                "job_name": "trireme", "scheme": "https", "static_configs": targets,
+                "tls_config": {"ca_file": shop.admin.authority, "cert_file": certificate, "key_file": key},
+            }],
+        });
+        let directory = shop.cluster.scratch().join("prometheus");
+        std::fs::create_dir(&directory)?;
+        std::fs::write(directory.join("all.yaml"), configuration.to_string())?;
+        let log = directory.join("log");
+        let process = Command::new("prometheus")
+            .args(["--config.file=all.yaml", "--storage.tsdb.path=data"])
+            .arg(format!("--web.listen-address={ADDRESS}"))
+            .current_dir(&directory)
+            .stderr(File::create(&log)?)
+            .spawn()
+            .context("prometheus, which scripts/setup.sh test installs")?;
+        Ok(Prometheus {
+            _process: Running(process),
+            log,
+            targets: targets.len(),
+        })
+    }
+
+    fn ask(&self, path: &str) -> Result<Value> {
+        let answer = http::get(ADDRESS, "localhost", &format!("/api/v1/{path}"), &[]);
+        let answer =
+            answer.with_context(|| std::fs::read_to_string(&self.log).unwrap_or_default())?;
+        ensure!(answer.status == 200, "{answer:?}");
+        Ok(serde_json::from_str::<Value>(&answer.body)?["data"].take())
+    }
+
+    /// The labels of the series that have a number now.
+    fn series(&self, query: &str) -> Result<Vec<Value>> {
+        let encoded: String = query.bytes().map(|it| format!("%{it:02X}")).collect();
+        let answer = self.ask(&format!("query?query={encoded}"))?;
+        let has_number = |series: &&Value| {
+            let number = series["value"][1].as_str().and_then(|it| it.parse().ok());
+            number.is_some_and(f64::is_finite)
+        };
+        let found = items(&answer["result"]).filter(has_number);
+        Ok(found.map(|it| it["metric"].clone()).collect())
+    }
+
+    /// Waits for a series that has these labels.
+    fn finds(&self, query: &str, labels: &[&str]) -> Result<()> {
+        eventually(query, PATIENCE, || {
+            let found = self.series(query)?;
+            let is_named = |it: &Value| labels.iter().all(|label| it[label].is_string());
+            ensure!(found.iter().any(is_named), "{labels:?} in {found:?}");
+            Ok(())
+        })
+        .map(drop)
+    }
+
+    /// Every query has a line to draw, with the labels that its legend names; the variables are filled in as Grafana would.
+    pub fn draws_every_panel(&self) -> Result<()> {
+        eventually("all targets are read", PATIENCE, || {
+            let read = self.series("max_over_time(up[1h]) == 1")?;
+            ensure!(read.len() == self.targets, "{}", self.ask("targets")?);
+            Ok(())
+        })?;
+        let board: Value = serde_json::from_slice(&std::fs::read(file("grafana.json")?)?)?;
+        for variable in items(&board["templating"]["list"]).filter(|it| it["type"] == "query") {
+            let query = variable["query"].as_str().unwrap_or_default();
+            let inner = query.strip_prefix("label_values(");
+            let inner = inner.and_then(|it| it.strip_suffix(')')?.split_once(", "));
+            let (series, label) = inner.with_context(|| format!("{query} is not understood"))?;
+            self.finds(series, &[label])?;
+        }
+        for panel in items(&board["panels"]).filter(|it| it["type"] != "row") {
+            ensure!(panel["targets"][0].is_object(), "{panel}");
+            for target in items(&panel["targets"]) {
+                let [query, legend] =
+                    ["expr", "legendFormat"].map(|it| target[it].as_str().unwrap_or_default());
+                let query = query
+                    .replace("$__rate_interval", "5m")
+                    .replace("$namespace", "(shop|bank)");
+                let labels = legend.split("{{").filter_map(|it| it.split_once("}}"));
+                let labels: Vec<&str> = labels.map(|(label, _)| label).collect();
+                self.finds(&query, &labels)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A route of web fails and a host of payments is ejected, while all servers are there.
+    pub fn warns_of_what_is_wrong_in_the_shop(&self) -> Result<()> {
+        eventually("the rules see the shop as it is", PATIENCE, || {
+            let groups = self.ask("rules")?;
+            let rules = || items(&groups["groups"]).flat_map(|it| items(&it["rules"]));
+            ensure!(rules().all(|it| it["health"] == "ok"), "{groups}");
+            let said: Vec<&str> = rules()
+                .flat_map(|it| items(&it["alerts"]))
+                .filter_map(|it| it["annotations"]["summary"].as_str())
+                .collect();
+            for words in [
+                "requests to web.shop.svc.cluster.local fail",
+                "payments.bank.svc.cluster.local are ejected",
+            ] {
+                ensure!(said.iter().any(|it| it.contains(words)), "{said:?}");
+            }
+            for name in ["TriremeNoServer", "TriremeNoLeader", "TriremeServerMissing"] {
+                let is_quiet = |it: &Value| it["name"] == name && it["state"] == "inactive";
+                ensure!(rules().any(is_quiet), "{said:?}");
+            }
+            Ok(())
+        })
+        .map(drop)
+    }
+}
 
 fn expressions(value: &Value) -> Vec<&str> {
     match value {
@@ -31,23 +201,12 @@ fn names(text: &str) -> impl Iterator<Item = &str> {
 
 pub fn names_only_series_that_exist(shop: &Shop) -> Result<()> {
     let mut scraped = shop.kubectl("get --raw /metrics")?;
-    for app in ["visitor", "checkout"] {
-        let pods =
-            shop.kubectl
-                .json(&["get", "pods", "-n", "shop", "-l", &format!("app={app}")])?;
-        let pod = &pods["items"][0];
-        let [name, node] = [&pod["metadata"]["name"], &pod["spec"]["nodeName"]]
-            .map(|it| it.as_str().unwrap_or_default());
-        scraped += &shop.kubectl(&format!(
-            "get --raw /api/v1/namespaces/shop/pods/{name}:15090/proxy/stats/prometheus"
-        ))?;
-        scraped += &shop.kubectl(&format!(
-            "get --raw /api/v1/nodes/{node}/proxy/metrics/resource"
-        ))?;
+    for path in paths(shop)? {
+        scraped += &shop.kubectl(&format!("get --raw {path}"))?;
     }
     let samples = scraped.lines().filter(|line| !line.starts_with('#'));
     let served: BTreeSet<&str> = samples.flat_map(names).collect();
-    let read = |name| std::fs::read_to_string(format!("../packaging/monitoring/{name}"));
+    let read = |name| anyhow::Ok(std::fs::read_to_string(file(name)?)?);
     let board: Value = serde_json::from_str(&read("grafana.json")?)?;
     let alerts: Value = serde_yaml_ng::from_str(&read("alerts.yaml")?)?;
     for document in [board, alerts] {

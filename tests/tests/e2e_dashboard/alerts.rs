@@ -1,0 +1,142 @@
+//! Each alert rule, by promtool: silent for a cluster that is well, and the only one that fires when its own trouble comes.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use crate::monitoring::file;
+
+/// Half an hour of three servers and a proxy, a sample a minute, in promtool's notation. `N` stands for each server.
+const WELL: [(&str, &str); 12] = [
+    ("trireme_raft_term{instance='N'}", "3x30"),
+    ("trireme_raft_has_leader{instance='N'}", "1x30"),
+    ("trireme_raft_voters{instance='N'}", "3x30"),
+    ("trireme_raft_applied_index{instance='N'}", "100+60x30"),
+    ("trireme_disk_full{instance='N'}", "0x30"),
+    ("apiserver_request_total{code='200'}", "0+600x30"),
+    ("apiserver_request_total{code='503'}", "0+6x30"),
+    (
+        "apiserver_request_duration_seconds_bucket{verb='get',le='0.5'}",
+        "0+600x30",
+    ),
+    (
+        "apiserver_request_duration_seconds_bucket{verb='get',le='5'}",
+        "0+600x30",
+    ),
+    (
+        "apiserver_request_duration_seconds_bucket{verb='get',le='+Inf'}",
+        "0+600x30",
+    ),
+    (
+        "istio_requests_total{reporter='source',destination_service='web',response_code='200'}",
+        "0+600x30",
+    ),
+    (
+        "envoy_cluster_outlier_detection_ejections_active{cluster_name='web'}",
+        "0x24 1 0x5",
+    ),
+];
+
+/// An alert, and what is otherwise for it.
+const TROUBLES: [(&str, &str, &str); 10] = [
+    ("TriremeNoServer", "trireme_raft_term{instance='N'}", "3x10"),
+    (
+        "TriremeNoLeader",
+        "trireme_raft_has_leader{instance='2'}",
+        "1x25 0x5",
+    ),
+    (
+        "TriremeServerMissing",
+        "trireme_raft_voters{instance='2'}",
+        "3x10",
+    ),
+    (
+        "TriremeFrequentElections",
+        "trireme_raft_term{instance='N'}",
+        "3+1x30",
+    ),
+    (
+        "TriremeServerBehind",
+        "trireme_raft_applied_index{instance='2'}",
+        "100x30",
+    ),
+    (
+        "TriremeDiskFull",
+        "trireme_disk_full{instance='2'}",
+        "0x25 1x5",
+    ),
+    (
+        "TriremeApiFails",
+        "apiserver_request_total{code='503'}",
+        "0+60x30",
+    ),
+    (
+        "TriremeApiSlow",
+        "apiserver_request_duration_seconds_bucket{verb='get',le='0.5'}",
+        "0+500x30",
+    ),
+    (
+        "TriremeServiceFails",
+        "istio_requests_total{reporter='source',destination_service='web',response_code='0'}",
+        "0+60x30",
+    ),
+    (
+        "TriremeHostEjected",
+        "envoy_cluster_outlier_detection_ejections_active{cluster_name='web'}",
+        "1x30",
+    ),
+];
+
+fn case(trouble: Option<(&str, &str, &str)>) -> Value {
+    let otherwise = trouble.map(|(_, series, values)| (series, values));
+    let mut input = BTreeMap::new();
+    for (series, values) in WELL.into_iter().chain(otherwise) {
+        for server in ["'1'", "'2'", "'3'"] {
+            input.insert(series.replace("'N'", server), values);
+        }
+    }
+    let input = input.iter();
+    let input = input.map(|(series, values)| json!({"series": series, "values": values}));
+    let firing = trouble
+        .iter()
+        .map(|(name, ..)| json!({"labels": format!("{{alertname='{name}'}}"), "value": 1}));
+    json!({
+        "interval": "1m",
+        "input_series": input.collect::<Value>(),
+        "promql_expr_test": [{
+            "expr": "group by (alertname) (ALERTS{alertstate='firing'})",
+            "eval_time": "30m",
+            "exp_samples": firing.collect::<Value>(),
+        }],
+    })
+}
+
+#[test]
+fn each_alert_fires_for_its_trouble_alone() -> Result<()> {
+    let rules = file("alerts.yaml")?;
+    let text = std::fs::read_to_string(&rules)?;
+    let names = text.lines().filter_map(|it| it.split_once("- alert: "));
+    let names: Vec<&str> = names.map(|(_, name)| name).collect();
+    ensure!(
+        names == TROUBLES.map(|it| it.0),
+        "a trouble for each of {names:?}"
+    );
+    let cases = TROUBLES.map(Some).into_iter().chain([None]).map(case);
+    let tests = tempfile::NamedTempFile::new()?;
+    let all = json!({"rule_files": [rules], "tests": cases.collect::<Value>()});
+    std::fs::write(&tests, all.to_string())?;
+    let output = Command::new("promtool")
+        .args(["test", "rules"])
+        .arg(tests.path())
+        .output()
+        .context("promtool, which scripts/setup.sh test installs")?;
+    ensure!(
+        output.status.success(),
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(())
+}
