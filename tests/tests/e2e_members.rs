@@ -1,5 +1,5 @@
 //! Members of the mesh that are not ours: a stock Envoy and proxyless gRPC get their configuration
-//! from real servers and route by a VirtualService to real upstreams.
+//! from real servers and route by a VirtualService to real upstreams. Envoy speaks mutual TLS with a sidecar, at either end.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -78,6 +78,79 @@ spec:
   - {name: v1, labels: {version: v1}}
   - {name: v2, labels: {version: v2}}
 ";
+
+/// A pod with a sidecar that hears nobody in the clear. Envoy leads to it from two ports, one of which asks for mutual TLS. The pod
+/// knows that one by two Services: `envoy` says who Envoy is, and `impostor` expects somebody else.
+const MUTUAL: &str = "
+apiVersion: v1
+kind: Namespace
+metadata: {name: sidecars, labels: {istio-injection: enabled}}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: side, namespace: sidecars}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: side, namespace: sidecars, labels: {app: side}}
+spec:
+  serviceAccountName: side
+  containers: [{name: hello, image: trireme.local/hello, imagePullPolicy: IfNotPresent}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: side, namespace: sidecars}
+spec: {selector: {app: side}, ports: [{name: http, port: 80, targetPort: 8080}]}
+---
+apiVersion: security.istio.io/v1
+kind: PeerAuthentication
+metadata: {name: default, namespace: sidecars}
+spec: {mtls: {mode: STRICT}}
+---
+apiVersion: networking.istio.io/v1
+kind: Gateway
+metadata: {name: mutual, namespace: members}
+spec:
+  selector: {istio: members-gate}
+  servers:
+  - {port: {number: 18080, name: http, protocol: HTTP}, hosts: [side.example]}
+  - {port: {number: 18443, name: https, protocol: HTTPS}, hosts: ['*.sidecars'], tls: {mode: ISTIO_MUTUAL}}
+---
+apiVersion: networking.istio.io/v1
+kind: VirtualService
+metadata: {name: side, namespace: members}
+spec:
+  hosts: [side.example, envoy.sidecars, impostor.sidecars]
+  gateways: [mutual]
+  http: [{route: [{destination: {host: side.sidecars.svc.cluster.local}}]}]
+";
+
+/// A Service that leads to Envoy's port for mutual TLS, and takes the service account `account` of Envoy's namespace there.
+fn way_to_envoy(name: &str, account: &str, address: Ipv4Addr) -> String {
+    format!(
+        "
+apiVersion: v1
+kind: Service
+metadata: {{name: {name}, namespace: sidecars}}
+spec: {{ports: [{{name: http, port: 80, targetPort: 18443}}]}}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {{name: {name}, namespace: sidecars, labels: {{kubernetes.io/service-name: {name}}}}}
+addressType: IPv4
+endpoints: [{{addresses: [{address}]}}]
+ports: [{{name: http, port: 18443}}]
+---
+apiVersion: networking.istio.io/v1
+kind: DestinationRule
+metadata: {{name: {name}, namespace: sidecars}}
+spec:
+  host: {name}
+  trafficPolicy:
+    tls: {{mode: ISTIO_MUTUAL, sni: {name}.sidecars, subjectAltNames: ['spiffe://cluster.local/ns/members/sa/{account}']}}
+"
+    )
+}
 
 /// Most go to v1; one user, and whatever `to_v2` says, to v2.
 fn virtual_service(name: &str, hosts: &str, to: &str, gateways: &str, to_v2: u32) -> String {
@@ -167,6 +240,9 @@ impl Members {
         kubectl.apply(&manifest)?;
         kubectl.apply(&ROUTING.replace("ADDRESS", &address.to_string()))?;
         kubectl.apply(&virtual_service("web", "web.example", "web", "gate", 25))?;
+        kubectl.apply(MUTUAL)?;
+        kubectl.apply(&way_to_envoy("envoy", "default", address))?;
+        kubectl.apply(&way_to_envoy("impostor", "other", address))?;
         let echo = "echo.members.svc.cluster.local";
         kubectl.apply(&virtual_service("echo", echo, echo, "mesh", 25))?;
         let token = cluster.scratch().join("token");
@@ -277,6 +353,7 @@ impl Members {
             took.as_secs_f64()
         );
         self.splits(0.25).with_context(log)?;
+        self.is_either_end_of_mutual_tls().with_context(log)?;
         let (server, states) = self.all_synced("gate.members")?;
         println!("envoy, {protocol}: connected to {server}: {states:?}");
         for kind in ["CDS", "EDS", "LDS", "RDS"] {
@@ -312,6 +389,38 @@ impl Members {
             Ok(())
         })?;
         Ok(())
+    }
+
+    /// Envoy calls the pod, which calls Envoy, which calls the pod: each end that takes a connection tells who both are.
+    fn is_either_end_of_mutual_tls(&self) -> Result<()> {
+        let gateway = SocketAddr::from((self.address, GATEWAY_PORT));
+        let by = |service: &str| {
+            let path = format!("/call/{service}.sidecars/headers");
+            http::get(gateway, "side.example", &path, &[])
+        };
+        let [envoy, side] = ["members/sa/default", "sidecars/sa/side"]
+            .map(|it| format!("spiffe://cluster.local/ns/{it}"));
+        eventually("mutual TLS in both directions", PATIENCE, || {
+            let answer = by("envoy")?;
+            let mut lines = answer.body.lines();
+            let told = lines.find_map(|it| it.strip_prefix("x-forwarded-client-cert: "));
+            let hops: Vec<&str> = told.unwrap_or_default().split(',').collect();
+            for (server, client) in [(&envoy, &side), (&side, &envoy)] {
+                let ends = [format!("By={server}"), format!("URI={client}")];
+                let is_told = |hop: &&str| ends.iter().all(|end| hop.contains(end));
+                ensure!(hops.iter().any(is_told), "{ends:?}: {answer:?}");
+            }
+            Ok(())
+        })?;
+        eventually("Envoy is taken for nobody else", PATIENCE, || {
+            let answer = by("impostor")?;
+            ensure!(
+                answer.status == 503 && answer.body.contains("connection failure"),
+                "{answer:?}"
+            );
+            Ok(())
+        })
+        .map(drop)
     }
 
     /// The server that Envoy is connected to is killed: requests go on, and another server tells the

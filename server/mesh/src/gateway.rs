@@ -181,7 +181,10 @@ pub fn terminates_tls(server: &istio::Server) -> bool {
     server.tls.as_ref().is_some_and(|tls| {
         matches!(
             tls.mode,
-            ServerTlsMode::Simple | ServerTlsMode::Mutual | ServerTlsMode::OptionalMutual
+            ServerTlsMode::Simple
+                | ServerTlsMode::Mutual
+                | ServerTlsMode::OptionalMutual
+                | ServerTlsMode::IstioMutual
         )
     })
 }

@@ -203,8 +203,7 @@ pub fn downstream(view: &View, http: bool) -> core::TransportSocket {
 /// The client's end: a server of these names, or else of this namespace. Of which account an endpoint is, it says itself.
 pub fn upstream(
     view: &View,
-    host: &str,
-    port: u32,
+    sni: String,
     protocol: Protocol,
     namespace: &str,
     names: &[String],
@@ -220,7 +219,7 @@ pub fn upstream(
     };
     let context = tls::UpstreamTlsContext {
         common_tls_context: Some(common(alpn, names)),
-        sni: format!("outbound_.{port}_._.{host}"),
+        sni,
         ..tls::UpstreamTlsContext::default()
     };
     socket(TLS_SOCKET, &context)

@@ -214,3 +214,43 @@ addresses: [10.42.1.1]";
         assert_eq!(mutual(&mesh), [wanted; 2], "{status}");
     }
 }
+
+#[test]
+fn a_sidecar_reaches_a_gateways_server_by_mutual_tls_and_its_name() {
+    let objects = "
+kind: Gateway
+metadata: {name: out}
+spec:
+  selector: {istio: egressgateway}
+  servers: [{port: {number: 443, name: https, protocol: HTTPS}, hosts: [news.test], tls: {mode: ISTIO_MUTUAL}}]
+---
+kind: DestinationRule
+metadata: {name: out}
+spec:
+  host: istio-egressgateway.istio-system.svc.cluster.local
+  trafficPolicy: {tls: {mode: ISTIO_MUTUAL, sni: news.test}}";
+    let mesh = mesh(&format!("{BASE}\n---\n{AUTHORITY}\n---\n{objects}"));
+    let read = |who: &str, kind| -> Vec<Parsed> {
+        let all = mesh.generate(&workload(who), kind, &Subscription::All);
+        all.iter()
+            .map(|it| parse::resource(&it.body).expect("as a proxy reads it"))
+            .collect()
+    };
+    let gateway = "router istio-system istio=egressgateway";
+    let listeners = read(gateway, Kind::Listener);
+    let [Parsed::Listener(listener)] = listeners.as_slice() else {
+        panic!("{listeners:?}");
+    };
+    let chain = &listener.filter_chains[0];
+    assert!(matches!(chain.filter, Filter::Http(_)), "{chain:?}");
+    assert!(chain.tls.as_ref().expect("TLS").require_client_certificate);
+    assert_eq!(read(gateway, Kind::Route).len(), 1);
+    let clusters = read("sidecar default app=reviews", Kind::Cluster);
+    let asked = clusters.iter().find_map(|it| match it {
+        Parsed::Cluster(it) if it.name.contains("443||istio-egressgateway") => {
+            it.tls.as_ref()?.sni.clone()
+        }
+        _ => None,
+    });
+    assert_eq!(chain.matches.server_names, [asked.expect("a name")]);
+}

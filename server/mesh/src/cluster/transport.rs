@@ -31,8 +31,12 @@ pub fn apply(
     // A program without a proxy has no certificate.
     let identified = view.identifies() && scope.key.role != Role::Grpc;
     let mutual = |names: &[String]| {
-        let (host, namespace) = (&service.host, &service.namespace);
-        mutual::upstream(view, host, port.number, port.protocol, namespace, names)
+        // A gateway chooses its server by the name that a rule gives.
+        let sni = match policy.tls.as_ref().filter(|it| !it.sni.is_empty()) {
+            Some(settings) => settings.sni.clone(),
+            None => format!("outbound_.{}_._.{}", port.number, service.host),
+        };
+        mutual::upstream(view, sni, port.protocol, &service.namespace, names)
     };
     let mut socket = None;
     match policy
