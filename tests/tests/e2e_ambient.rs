@@ -1,6 +1,8 @@
-//! The mesh without sidecars on two nodes: what a label gives to pods, and what holds when the node's proxy or agent dies.
+//! The mesh without sidecars on two nodes: what a label gives to pods, and what holds when the node's proxy or agent dies,
+//! when tokens end and when the mesh gets a new root.
 
 use std::net::SocketAddr;
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -16,6 +18,8 @@ const PATIENCE: Duration = Duration::from_secs(90);
 const CONDITION: &str = "mesh.trireme.io/Ambient";
 const LABEL: &str = "istio.io/dataplane-mode";
 const NODES: [&str; 2] = ["node-1", "node-2"];
+/// Of Debian's package libfaketime.
+const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
 /// A workload of one pod, as `NAME.NAMESPACE`; its Deployment, Service and service account have its name.
 #[derive(Clone, Copy)]
@@ -473,5 +477,154 @@ fn a_label_puts_pods_into_the_mesh() -> Result<()> {
         mesh.proxy("node-2").is_some(),
         "no proxy is left to take down"
     );
+    mesh.cluster.down()
+}
+
+/// What `trireme mesh identity` says of the caller and of the server.
+fn certificates(mesh: &Mesh) -> Result<[Value; 2]> {
+    let of = |app| {
+        let pod = mesh.pod(app)?;
+        let name = text(&pod["metadata"]["name"])?;
+        let line = format!("mesh identity -n shop pod/{name} -o json");
+        let output = mesh.trireme(&line)?.output()?;
+        serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))
+    };
+    Ok([of(CALLER)?, of(WEB)?])
+}
+
+/// The tokens that the nodes' proxies have for their pods.
+fn tokens(mesh: &Mesh) -> Result<Vec<String>> {
+    let mut all = Vec::new();
+    for node in NODES {
+        for order in std::fs::read_dir(mesh.data_of(node).join("mesh/pods"))? {
+            all.push(std::fs::read_to_string(order?.path().join("root/token"))?);
+        }
+    }
+    Ok(all)
+}
+
+fn is_believed(mesh: &Mesh, token: &str) -> Result<bool> {
+    let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
+        "spec": {"token": token, "audiences": ["istio-ca"]}});
+    let words = ["create", "-o", "json", "-f", "-"];
+    let output = mesh.kubectl.with_input(&words, &review.to_string())?;
+    let answer: Value =
+        serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
+    Ok(answer["status"]["authenticated"] == true)
+}
+
+/// `set_clock` lets more than a token's life pass, for all but the proxies. Certificates must be short already.
+fn ended_tokens(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Result<()> {
+    let all_are = |good: bool, tokens: &[String]| {
+        ensure!(tokens.len() == 2, "{} pods are served", tokens.len());
+        for token in tokens {
+            ensure!(is_believed(mesh, token)? == good, "a token is not {good}");
+        }
+        Ok(())
+    };
+    let first = tokens(mesh)?;
+    all_are(true, &first)?;
+    let before = certificates(mesh)?;
+    set_clock()?;
+    soon("the first tokens have ended", || all_are(false, &first))?;
+    soon("the proxies have new ones", || {
+        all_are(true, &tokens(mesh)?)
+    })?;
+    soon("they get certificates by them", || {
+        for (now, before) in certificates(mesh)?.iter().zip(&before) {
+            let begins = text(&now["chain"][0]["valid_from"])?;
+            let ended = text(&before["chain"][0]["expiration_time"])?;
+            ensure!(begins > ended, "{now}");
+        }
+        Ok(())
+    })?;
+    // By the proxies' clocks those begin in half a day.
+    mesh.comes_to(CALLER, WEB, "in vain", |it| it.status == 503)
+}
+
+/// Makes certificates short, and gives every request a handshake of its own.
+fn new_root(mesh: &Mesh) -> Result<()> {
+    let old = certificates(mesh)?;
+    mesh.kubectl.apply(
+        "apiVersion: v1
+kind: ConfigMap
+metadata: {name: istio, namespace: istio-system}
+data: {mesh: 'defaultConfig: {proxyMetadata: {SECRET_TTL: 20s}}'}
+---
+apiVersion: security.istio.io/v1
+kind: PeerAuthentication
+metadata: {name: strict, namespace: shop}
+spec: {mtls: {mode: STRICT}}
+---
+apiVersion: networking.istio.io/v1
+kind: DestinationRule
+metadata: {name: web, namespace: shop}
+spec: {host: web, trafficPolicy: {connectionPool: {http: {maxRequestsPerConnection: 1}}}}",
+    )?;
+    mesh.is_mutual(CALLER, WEB)?;
+    mesh.kubectl("-n istio-system annotate secret istio-ca-secret mesh.trireme.io/rotate=now")?;
+    let (caller, mut lost) = (mesh.pod(CALLER)?, Vec::new());
+    eventually("only a new root is believed", 4 * PATIENCE, || {
+        let answers = (0..4).map(|_| mesh.call(&caller, WEB));
+        lost.extend(answers.filter(|it| !it.as_ref().is_ok_and(|it| it.status == 200)));
+        for (now, old) in certificates(mesh)?.iter().zip(&old) {
+            let roots = &now["roots"];
+            ensure!(
+                roots[0].is_object() && roots[1].is_null(),
+                "two roots: {now}"
+            );
+            let serial = |of: &Value| of["roots"][0]["serial_number"].clone();
+            ensure!(serial(now) != serial(old), "the old root: {now}");
+        }
+        Ok(())
+    })?;
+    ensure!(lost.is_empty(), "{lost:?}");
+    mesh.is_mutual(CALLER, WEB)
+}
+
+/// The clocks of server and agents are five minutes ahead of the proxies', which get nothing of their environment, and then
+/// thirteen hours.
+#[test]
+#[ignore = "waits for tokens and certificates to be renewed"]
+fn pods_outlive_their_tokens_and_a_root_while_clocks_are_apart() -> Result<()> {
+    ensure!(
+        std::fs::exists(FAKETIME)?,
+        "scripts/setup.sh test installs {FAKETIME}"
+    );
+    let clock = tempfile::NamedTempFile::new()?;
+    // In place and of one length: whoever reads meanwhile finds one or the other.
+    let set_clock = |offset: &[u8; 5]| clock.as_file().write_all_at(offset, 0);
+    set_clock(b"+005m")?;
+    let cluster = Cluster::up_with(
+        &["--servers", "1", "--nodes", "2", "--no-sample"],
+        &[
+            ("LD_PRELOAD", FAKETIME),
+            ("FAKETIME_TIMESTAMP_FILE", &clock.path().to_string_lossy()),
+            ("FAKETIME_CACHE_DURATION", "1"),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+        ],
+    )?;
+    let kubectl = cluster.kubectl("1.37")?;
+    let mesh = Mesh { cluster, kubectl };
+    let all = || {
+        let mut items = vec![
+            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop", "labels": {LABEL: "ambient"}}}),
+        ];
+        items.extend(manifests(CALLER, "node-1", |_| {}));
+        items.extend(manifests(WEB, "node-2", |_| {}));
+        let list = json!({"apiVersion": "v1", "kind": "List", "items": items});
+        mesh.kubectl.apply(&list.to_string())?;
+        mesh.stands(CALLER, Some("True"))?;
+        mesh.is_mutual(CALLER, WEB)?;
+        let proxies = NODES.map(|node| mesh.proxy(node));
+        new_root(&mesh)?;
+        ended_tokens(&mesh, || set_clock(b"+780m"))?;
+        ensure!(
+            NODES.map(|node| mesh.proxy(node)) == proxies,
+            "other proxies"
+        );
+        Ok(())
+    };
+    all().with_context(|| mesh.logs())?;
     mesh.cluster.down()
 }
