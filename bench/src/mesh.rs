@@ -9,11 +9,12 @@
 mod measure;
 mod objects;
 mod pods;
+mod renewal;
 mod table;
 mod traffic;
 
 use std::net::Ipv4Addr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -46,6 +47,12 @@ pub struct Options {
     /// Numbers of services, rising; memory and route changes are measured at the second.
     #[arg(long, value_delimiter = ',', default_value = "100,1000,5000")]
     services: Vec<usize>,
+    /// Workloads whose certificates are renewed, at the second number of services.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=4000))]
+    workloads: u16,
+    /// Measure nothing but that.
+    #[arg(long)]
+    renewals_only: bool,
     /// Print JSON instead of a table.
     #[arg(long)]
     json: bool,
@@ -100,11 +107,13 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
         options.services.len() >= 2 && options.services.is_sorted(),
         "--services needs two numbers at least, rising"
     );
-    table::print(
-        &until_interrupted(measure_all(&options)).await?,
-        options.json,
-    );
-    Ok(())
+    let report = match options.renewals_only {
+        true => None,
+        false => Some(until_interrupted(measure_all(&options)).await?),
+    };
+    let renewals = until_interrupted(measure_renewals(&options)).await?;
+    table::print(report.as_ref(), &renewals, options.json);
+    renewals.narrow.check()
 }
 
 /// A program that is built with this one.
@@ -121,11 +130,13 @@ pub fn beside(program: &str) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-async fn measure_all(options: &Options) -> anyhow::Result<Report> {
-    let directory = tempfile::Builder::new()
+fn scratch() -> std::io::Result<tempfile::TempDir> {
+    tempfile::Builder::new()
         .prefix("bench-mesh-")
-        .tempdir_in("/var/tmp")?;
-    let upstream = traffic::Upstream::start()?;
+        .tempdir_in("/var/tmp")
+}
+
+async fn start_servers(options: &Options, directory: &Path) -> anyhow::Result<ControlPlane> {
     let ports: Vec<Ports> = (0..options.servers)
         .map(|number| Ports {
             api: FIRST_PORTS.api + number,
@@ -133,8 +144,25 @@ async fn measure_all(options: &Options) -> anyhow::Result<Report> {
         })
         .collect();
     let program = beside("trireme")?;
-    let plane = ControlPlane::start(&program, directory.path(), MACHINE, &ports).await?;
+    let plane = ControlPlane::start(&program, directory, MACHINE, &ports).await?;
     eprintln!("bench: {} servers have a leader", options.servers);
+    Ok(plane)
+}
+
+/// On servers of their own, which have nothing else to do.
+async fn measure_renewals(options: &Options) -> anyhow::Result<renewal::Report> {
+    let directory = scratch()?;
+    let plane = start_servers(options, directory.path()).await?;
+    let mut objects = Objects::new(plane.client.clone());
+    objects.prepare().await?;
+    objects.grow(options.services[1]).await?;
+    renewal::measure(&plane, directory.path(), objects.count(), options.workloads).await
+}
+
+async fn measure_all(options: &Options) -> anyhow::Result<Report> {
+    let directory = scratch()?;
+    let upstream = traffic::Upstream::start()?;
+    let plane = start_servers(options, directory.path()).await?;
     let mut objects = Objects::new(plane.client.clone());
     objects.prepare().await?;
     objects.grow(options.services[0]).await?;

@@ -68,7 +68,7 @@ impl Pods {
         fs::copy(program, &own)?;
         fs::write(directory.join("root-cert.pem"), &plane.ca_pem)?;
         for namespace in [objects::NAMESPACE, objects::WIDE_NAMESPACE] {
-            let token = token(plane, namespace).await?;
+            let token = token(plane, namespace, SERVICE_ACCOUNT).await?;
             fs::write(directory.join(format!("{namespace}.token")), token)?;
         }
         let network = PodNetwork::new(PodNetworkConfig {
@@ -147,11 +147,11 @@ impl Member {
     }
 }
 
-/// A token of the namespace's service account, as a kubelet would ask for one.
-async fn token(plane: &ControlPlane, namespace: &str) -> anyhow::Result<String> {
+/// A token of a service account, as a kubelet would ask for one.
+pub async fn token(plane: &ControlPlane, namespace: &str, account: &str) -> anyhow::Result<String> {
     let request = json!({
         "apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
-        "metadata": {"name": SERVICE_ACCOUNT, "namespace": namespace},
+        "metadata": {"name": account, "namespace": namespace},
         "spec": {"audiences": [TOKEN_AUDIENCE], "expirationSeconds": 3600},
     });
     let deadline = Instant::now() + PATIENCE;
@@ -161,7 +161,7 @@ async fn token(plane: &ControlPlane, namespace: &str) -> anyhow::Result<String> 
             .create_subresource(
                 kinds::SERVICE_ACCOUNT,
                 namespace,
-                SERVICE_ACCOUNT,
+                account,
                 "token",
                 &request,
             )

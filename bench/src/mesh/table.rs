@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::measure::{EndpointCost, Memory, RouteChanges, percentile};
+use super::renewal::{self, Renewals};
 
 const MIB: f64 = 1024.0 * 1024.0;
 /// What is to hold: memory of a proxy whose workload calls five services.
@@ -42,11 +43,50 @@ fn milliseconds(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-pub fn print(report: &Report, as_json: bool) {
+pub fn print(report: Option<&Report>, renewals: &renewal::Report, as_json: bool) {
     if as_json {
-        println!("{:#}", values(report));
+        let of = |it: &Renewals| {
+            json!({
+                "workloads": it.workloads,
+                "servers_cpu_s_for_1000": it.servers.as_secs_f64(),
+                "clients_cpu_s_for_1000": it.clients.as_secs_f64(),
+            })
+        };
+        let mut all = report.map_or_else(|| json!({}), values);
+        all["renewals"] = json!({"five": of(&renewals.narrow), "all": of(&renewals.wide)});
+        println!("{all:#}");
         return;
     }
+    if let Some(report) = report {
+        print_configuration(report);
+    }
+    print_renewals(renewals);
+}
+
+fn print_renewals(report: &renewal::Report) {
+    println!(
+        "\n{:<43} workloads  CPU s of servers  of clients  limit",
+        format!("1,000 certificates renewed, {} services", report.services)
+    );
+    let limit = format!(
+        "servers {} s: {}",
+        renewal::LIMIT.as_secs(),
+        holds(report.narrow.check().is_ok())
+    );
+    for (name, renewals, limit) in [
+        ("told of 5 services (Sidecar)", &report.narrow, &*limit),
+        ("told of all", &report.wide, "-"),
+    ] {
+        println!(
+            "{name:<43} {:>9} {:>17.2} {:>11.2}  {limit}",
+            renewals.workloads,
+            renewals.servers.as_secs_f64(),
+            renewals.clients.as_secs_f64(),
+        );
+    }
+}
+
+fn print_configuration(report: &Report) {
     println!(
         "{} services of 10 endpoints, {} servers (processes, fsync), {} proxies (processes in pods' network namespaces, xDS over TLS), on this machine's {} cores together; {} requests were served",
         report.services,

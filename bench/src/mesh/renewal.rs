@@ -1,0 +1,218 @@
+//! What it costs the servers that every workload gets a new certificate.
+//!
+//! Each workload has a service account and a token of its own, and the proxy's own client of configuration, which runs in
+//! this process and serves no traffic. Nobody tells it to renew: at half of its certificate's life it makes a key, connects
+//! anew and asks, as in a pod. All that the servers use until the last one has done so is counted, also what they would
+//! have used at rest.
+
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use anyhow::ensure;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use serde_json::json;
+use tokio::task::LocalSet;
+use trireme_client::PatchType;
+use trireme_model::kinds;
+use trireme_proxy::identity::{Identity, OWN};
+use trireme_proxy::net::System;
+use trireme_proxy::telemetry::istio::Peer;
+use trireme_proxy::{Shared, xds};
+use trireme_xds::node::{NodeMetadata, node};
+use trireme_xds::{NodeId, NodeType};
+
+use super::{PATIENCE, objects, pods};
+use crate::control_plane::ControlPlane;
+use crate::process;
+
+/// What is to hold for the servers together, for so many workloads.
+pub const LIMIT: Duration = Duration::from_secs(10);
+const COUNTED_FOR: u32 = 1000;
+/// Of a certificate. In half of it a thousand can connect, one after the other.
+const LIFE: Duration = Duration::from_secs(40);
+/// Workloads that are told of everything: each holds all services, in this process.
+const WIDE_WORKLOADS: u16 = 50;
+const LOOK_PAUSE: Duration = Duration::from_millis(250);
+
+pub struct Report {
+    pub services: usize,
+    /// With a Sidecar that names five services.
+    pub narrow: Renewals,
+    /// Without.
+    pub wide: Renewals,
+}
+
+/// Time on cores, as for [`COUNTED_FOR`] workloads.
+pub struct Renewals {
+    pub workloads: u16,
+    pub servers: Duration,
+    pub clients: Duration,
+}
+
+impl Renewals {
+    pub fn check(&self) -> anyhow::Result<()> {
+        ensure!(
+            self.servers <= LIMIT,
+            "{COUNTED_FOR} renewals cost the servers {:.2?}, more than {LIMIT:?}",
+            self.servers
+        );
+        Ok(())
+    }
+}
+
+pub async fn measure(
+    plane: &ControlPlane,
+    directory: &Path,
+    services: usize,
+    workloads: u16,
+) -> anyhow::Result<Report> {
+    // A connection for each workload.
+    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
+    let life = format!("{}s", LIFE.as_secs());
+    let options = json!({"defaultConfig": {"proxyMetadata": {"SECRET_TTL": life}}});
+    let patch = json!({"data": {"mesh": options.to_string()}});
+    let (client, kind) = (&plane.client, kinds::CONFIG_MAP);
+    client
+        .patch(kind, "istio-system", "istio", "", PatchType::Merge, &patch)
+        .await?;
+    // Clients end with their set.
+    let of = async |namespace, count| {
+        LocalSet::new()
+            .run_until(renewals(plane, directory, namespace, count))
+            .await
+    };
+    Ok(Report {
+        services,
+        narrow: of(objects::NAMESPACE, workloads).await?,
+        wide: of(objects::WIDE_NAMESPACE, WIDE_WORKLOADS).await?,
+    })
+}
+
+async fn renewals(
+    plane: &ControlPlane,
+    directory: &Path,
+    namespace: &str,
+    count: u16,
+) -> anyhow::Result<Renewals> {
+    let mut all = Vec::new();
+    for number in 0..count {
+        all.push(Workload::make(plane, directory, namespace, number).await?);
+    }
+    let rest_nanos = plane.settle().await?;
+    // Evenly over the time after which each comes again, as pods have begun at all times.
+    let mut turns = tokio::time::interval(LIFE / 2 / u32::from(count));
+    for workload in &all {
+        turns.tick().await;
+        let (shared, options) = (workload.shared.clone(), workload.options.clone());
+        tokio::task::spawn_local(xds::run(shared, Rc::new(System), options));
+    }
+    until_new_keys(&all, vec![None; all.len()]).await?;
+    eprintln!("bench: {count} workloads of {namespace} have certificates");
+    let begin = Instant::now();
+    let before = (plane.cpu_nanos()?, process::own_cpu_nanos()?);
+    until_new_keys(&all, all.iter().map(Workload::key).collect()).await?;
+    let counted = |time: Duration| time * COUNTED_FOR / u32::from(count);
+    let spent = Duration::from_nanos(plane.cpu_nanos()? - before.0);
+    // More workloads would not add to this.
+    let rest = begin.elapsed().mul_f64(rest_nanos / 1e9).min(spent);
+    let found = Renewals {
+        workloads: count,
+        servers: rest + counted(spent - rest),
+        clients: counted(Duration::from_nanos(process::own_cpu_nanos()? - before.1)),
+    };
+    for workload in &all {
+        let shown = Identity::of(&workload.shared).map(|it| (it.name, it.left));
+        let is_right = |(name, left): &(String, Duration)| {
+            *name == workload.identity && !left.is_zero() && *left <= LIFE
+        };
+        ensure!(
+            shown.as_ref().is_some_and(is_right),
+            "{} has the certificate {shown:?}",
+            workload.identity
+        );
+    }
+    Ok(found)
+}
+
+/// Waits until each has a certificate for another key than it had.
+async fn until_new_keys(all: &[Workload], had: Vec<Option<Arc<[u8]>>>) -> anyhow::Result<()> {
+    let deadline = Instant::now() + LIFE + PATIENCE;
+    let mut waiting: Vec<_> = all.iter().zip(had).collect();
+    loop {
+        waiting.retain(|(workload, had)| workload.key().is_none_or(|now| Some(now) == *had));
+        let Some((first, _)) = waiting.first() else {
+            return Ok(());
+        };
+        ensure!(
+            Instant::now() < deadline,
+            "{} workloads get no new certificate, such as {}",
+            waiting.len(),
+            first.identity
+        );
+        tokio::time::sleep(LOOK_PAUSE).await;
+    }
+}
+
+struct Workload {
+    identity: String,
+    shared: Arc<Shared>,
+    options: xds::Options,
+}
+
+impl Workload {
+    async fn make(
+        plane: &ControlPlane,
+        directory: &Path,
+        namespace: &str,
+        number: u16,
+    ) -> anyhow::Result<Workload> {
+        let name = format!("{namespace}-{number}");
+        let account =
+            json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": name}});
+        let kind = kinds::SERVICE_ACCOUNT;
+        plane.client.create(kind, namespace, &account).await?;
+        let [token, authorities] =
+            ["token", "pem"].map(|it| directory.join(format!("{name}.{it}")));
+        std::fs::write(&token, pods::token(plane, namespace, &name).await?)?;
+        std::fs::write(&authorities, &plane.ca_pem)?;
+        let [high, low] = (number + 1).to_be_bytes();
+        let id = NodeId {
+            node_type: NodeType::Sidecar,
+            address: Ipv4Addr::new(10, 42, high, low).into(),
+            pod: name.clone(),
+            namespace: namespace.to_owned(),
+            domain: format!("{namespace}.svc.cluster.local"),
+        };
+        let metadata = NodeMetadata {
+            name: name.clone(),
+            namespace: namespace.to_owned(),
+            labels: [("app".to_owned(), name.clone())].into(),
+            service_account: name.clone(),
+            workload_name: name.clone(),
+            ..NodeMetadata::default()
+        };
+        let mut servers = plane.addresses.clone();
+        servers.rotate_left(usize::from(number) % plane.addresses.len());
+        let now = u64::try_from(UNIX_EPOCH.elapsed()?.as_nanos())?;
+        Ok(Workload {
+            identity: format!("spiffe://cluster.local/ns/{namespace}/sa/{name}"),
+            shared: Shared::new(Peer::default(), number.into(), now),
+            options: xds::Options {
+                servers,
+                authorities: Some(authorities),
+                server_name: None,
+                token: Some(token),
+                node: node(&id, &metadata, &name, None),
+            },
+        })
+    }
+
+    /// That its certificate is for.
+    fn key(&self) -> Option<Arc<[u8]>> {
+        Some(self.shared.secrets().1.get(OWN)?.private_key.clone())
+    }
+}
