@@ -19,6 +19,10 @@ use crate::store::Store;
 
 pub(crate) const KEYS_PATH: &str = "/openid/v1/jwks";
 
+/// How far the clock of the server that made a token may be ahead of the one that is shown it: as with certificates, whose
+/// beginning is set back by as much.
+const AHEAD_S: i64 = 3600;
+
 /// What a token was made for, and how long it lasts.
 pub(crate) struct Grant<'a> {
     pub namespace: &'a str,
@@ -151,8 +155,8 @@ impl TokenKey {
             .ok()?;
         let claims: Value = serde_json::from_slice(&decode(claims)?).ok()?;
         let seconds = |field: &str| claims.get(field).and_then(Value::as_i64);
-        let in_time =
-            seconds("exp")? > now.as_second() && seconds("nbf").unwrap_or(0) <= now.as_second();
+        let in_time = seconds("exp")? > now.as_second()
+            && seconds("nbf").unwrap_or(0) <= now.as_second() + AHEAD_S;
         let ours = claims.get("iss")?.as_str()? == self.issuer
             && claims
                 .get("aud")?
@@ -214,5 +218,30 @@ impl Claims {
             }
         }
         Some(identity)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::SignedDuration;
+
+    use super::*;
+
+    #[test]
+    fn a_token_is_good_at_a_server_whose_clock_is_minutes_behind() {
+        let pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let key = TokenKey::from_pem(&pem, "issuer".to_owned()).unwrap();
+        let at = |minutes: i64| Timestamp::UNIX_EPOCH + SignedDuration::from_mins(1000 + minutes);
+        let grant = Grant {
+            namespace: "shop",
+            name: "web",
+            uid: "1",
+            audiences: vec!["mesh".to_owned()],
+            expires: at(10),
+            bound: None,
+        };
+        let token = key.sign(&grant, at(0)).unwrap();
+        let good = [-61, -15, 0, 9, 10].map(|it| key.verify(&token, &["mesh"], at(it)).is_some());
+        assert_eq!(good, [false, true, true, true, false]);
     }
 }
