@@ -238,7 +238,7 @@ pub fn track(
     // As [`part`] has it, without a copy.
     let counts = |name: &str| match subresource {
         "status" | "approval" => name == "status" || name == "metadata",
-        _ => !(has_status && name == "status" || name == "apiVersion" || name == "kind"),
+        _ => !(has_status && name == "status"),
     };
     let mut comparison = compare_fields(
         old.unwrap_or(&unborn).as_object().unwrap_or(&empty),

@@ -51,6 +51,7 @@ pub fn prepare_create(kind: &Kind, object: &mut Value, uid: &str, now: jiff::Tim
         metadata.remove(field);
     }
     metadata.remove("resourceVersion");
+    owners_once(metadata);
     if !kind.is_namespaced() {
         metadata.remove("namespace");
     }
@@ -181,10 +182,21 @@ fn prepare_metadata(kind: &Kind, new: &mut Value, old: &Value) {
             None => metadata.remove(field),
         };
     }
+    owners_once(metadata);
     if let Some(generated) = stored.and_then(|stored| stored.get("generateName")) {
         metadata
             .entry("generateName")
             .or_insert_with(|| generated.clone());
+    }
+}
+
+/// An owner that is named twice in the same words is one owner.
+fn owners_once(metadata: &mut Map<String, Value>) {
+    if let Some(Value::Array(owners)) = metadata.get_mut("ownerReferences")
+        && owners.len() > 1
+    {
+        let mut seen = std::collections::BTreeSet::new();
+        owners.retain(|owner| seen.insert(owner.to_string()));
     }
 }
 

@@ -18,10 +18,13 @@ pub(crate) mod istio;
 pub(crate) mod metadata;
 pub mod name;
 pub(crate) mod pod;
+pub(crate) mod pod_status;
 mod probe;
 pub(crate) mod resources;
 pub(crate) mod scheduling;
 pub(crate) mod service;
+#[cfg(test)]
+mod tests;
 pub(crate) mod volume;
 pub(crate) mod webhook;
 pub(crate) mod workload;
@@ -94,12 +97,13 @@ pub fn judge_status(kind: &Kind, new: &Value, old: &Value) -> (Vec<FieldError>, 
     let mut errors = Errors::new();
     metadata::update(kind, new, old, &mut errors);
     let warnings = kind.rules().judge_status(new, old, &mut errors);
-    let (mut found, mut known) = (Errors::new(), Errors::new());
-    forms(kind, true, new, &mut found);
-    if !found.is_empty() {
+    forms(kind, true, new, &mut errors);
+    if !errors.is_empty() && !kind.is_custom() {
+        let mut known = Errors::new();
+        kind.rules().check_status(old, old, &mut known);
         forms(kind, true, old, &mut known);
+        errors.retain(|error| !known.contains(error));
     }
-    errors.extend(found.into_iter().filter(|error| !known.contains(error)));
     (errors, warnings)
 }
 
@@ -206,7 +210,7 @@ pub(crate) fn not_negative(value: &Value, path: &str, fields: &[&str], errors: &
         if let Some(number) = value[*field].as_i64().filter(|number| *number < 0) {
             let detail = "must be greater than or equal to 0";
             errors.push(FieldError::invalid(
-                format!("{path}.{field}"),
+                format!("{path}.{field}").trim_start_matches('.'),
                 number,
                 detail,
             ));

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use super::Problem;
 use super::expression::{Call, Constant, Expression, Fold, Node};
 use super::functions::{self, LETTERS, Overload};
+use super::library;
+use super::meter::{Fault, Meter};
 use super::types::{Findings, Type};
+use super::value::Value;
 use crate::pattern;
 
 /// Names of types, and what `type(x)` calls them.
@@ -371,7 +374,7 @@ impl Checker {
         self.problem(at, why)
     }
 
-    /// Looks at what is written in the expression itself: patterns and times that cannot be read are told now.
+    /// Looks at what is written in the expression itself: patterns, times, numbers and templates that cannot be read are told now.
     fn constants(&mut self, call: &mut Call) {
         let texts: Vec<(usize, Option<String>)> = call
             .target
@@ -400,7 +403,33 @@ impl Checker {
             ("timestamp", [(at, Some(text))]) if crate::formats::time::moment(text).is_none() => {
                 self.problem(*at, "invalid timestamp argument".to_owned());
             }
+            ("format", [(at, Some(template)), _]) => {
+                if let Some(Node::List(items)) = call.arguments.first().map(|it| &it.node) {
+                    let types = items
+                        .iter()
+                        .map(|(item, _)| self.shown(&self.types[item.id as usize]));
+                    let found = library::unfit_template(template, &types.collect::<Vec<_>>());
+                    self.tell(*at, found);
+                }
+            }
+            ("bool" | "double" | "int" | "string" | "uint", [(at, _)]) => {
+                let value = match call.arguments.first().map(|it| &it.node) {
+                    Some(Node::Constant(Constant::Text(text))) => Value::text(text.as_str()),
+                    Some(Node::Constant(Constant::Bytes(bytes))) => Value::Bytes(bytes[..].into()),
+                    _ => return,
+                };
+                if let Some(overload) = call.overloads.first() {
+                    let found = (overload.run)(call, vec![value], &Meter::new(u64::MAX));
+                    self.tell(*at, found.map(drop));
+                }
+            }
             _ => {}
+        }
+    }
+
+    fn tell(&mut self, at: usize, found: Result<(), Fault>) {
+        if let Err(Fault::Error(why)) = found {
+            self.problem(at, why);
         }
     }
 

@@ -159,6 +159,7 @@ getScheme,getHost,getHostname,getPort,getEscapedPath kubernetes.URL string
 getQuery kubernetes.URL map(string,list(string))
 quantity - string kubernetes.Quantity
 isQuantity - string bool
+sign - kubernetes.Quantity int
 sign kubernetes.Quantity int
 isGreaterThan,isLessThan kubernetes.Quantity kubernetes.Quantity bool
 compareTo kubernetes.Quantity kubernetes.Quantity int

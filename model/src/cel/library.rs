@@ -16,6 +16,7 @@ mod version;
 mod web;
 
 pub use address::Cidr;
+pub use format::unfit_template;
 pub use named::NamedFormat;
 pub use operators::{find, index};
 pub use permission::{Asked, Authority, Question};

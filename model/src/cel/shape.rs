@@ -127,6 +127,10 @@ impl Shape {
     /// A field by the name that expressions give it.
     pub fn field(&self, name: &str) -> Option<&Field> {
         match &self.form {
+            // Behind a dot a word of the language is no word of it.
+            Form::Object(fields) if RESERVED.contains(&name) => {
+                fields.get(name).or_else(|| fields.get(&escape(name)?))
+            }
             Form::Object(fields) => fields.get(name),
             _ => None,
         }

@@ -241,3 +241,35 @@ fn results_and_costs_are_known_beforehand() {
     assert!(matches!(answer, Ok(Value::Bool(true))));
     assert_eq!(meter.cost(), 2 + 2 * 6 + 1);
 }
+
+#[test]
+fn what_is_written_in_an_expression_is_looked_at_beforehand() {
+    let shape = Arc::new(object([field("namespace", short_text())]));
+    let given = json!({"namespace": "a"});
+    let compiled = |text| Program::compile(text, &shape, &[("self", shape.type_of())]);
+    for text in [
+        "self.namespace == 'a' && self.__namespace__ == 'a' && has(self.namespace)",
+        "sign(quantity('-1')) == -1",
+        "url('https://a/b c%2F').getEscapedPath() == '/b%20c%2F'",
+        "'%s: %.1f%% of %d'.format([self.namespace, 0.5, dyn(1)]) == 'a: 0.5% of 1'",
+        "string(duration('1000h')) == '3600000s'",
+    ] {
+        let program = compiled(text).expect(text);
+        let own = Value::read(&given, &shape).expect("a value");
+        let found = program.evaluate(vec![("self", own)], &Meter::new(1000));
+        assert!(matches!(found, Ok(Value::Bool(true))), "{text}");
+    }
+    for (text, why) in [
+        ("int('x')", "type conversion error"),
+        ("uint('+1')", "type conversion error"),
+        (
+            "'%d'.format([self.namespace])",
+            "can only be used on integers",
+        ),
+        ("'%s %s'.format([1])", "too few arguments"),
+        ("'%s'.format([1, 2])", "too many arguments"),
+    ] {
+        let said = compiled(text).expect_err(text);
+        assert!(said.contains(why), "{said}");
+    }
+}

@@ -14,6 +14,11 @@ const FILE_MODE: i64 = 420;
 pub fn pod(object: &mut Value) {
     let spec = child(object, "spec");
     default(spec, "enableServiceLinks", true);
+    if let Some(grace) = spec.get_mut("terminationGracePeriodSeconds")
+        && grace.as_i64().is_some_and(i64::is_negative)
+    {
+        *grace = 1.into();
+    }
     let on_host = spec
         .get("hostNetwork")
         .and_then(Value::as_bool)

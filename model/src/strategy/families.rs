@@ -44,7 +44,9 @@ pub fn settle(new: &mut Value, old: Option<&Value>, served: &[&str]) -> Result<b
         .is_some_and(|map| !map.is_empty());
     // Endpoints that somebody writes by hand may be of any family, whatever the cluster has.
     let is_free = text(spec, "clusterIP") == "None" && !is_selected;
-    if text(spec, "ipFamilyPolicy").is_empty() {
+    // An empty one is refused, but may have been stored with an ExternalName.
+    let is_left = spec["ipFamilyPolicy"] == "" && before["ipFamilyPolicy"] == "";
+    if spec["ipFamilyPolicy"].is_null() || is_left {
         spec["ipFamilyPolicy"] = if is_free { REQUIRE } else { SINGLE }.into();
     }
     let mut faults = Errors::new();

@@ -55,7 +55,7 @@ fn keep_addresses(spec: &mut Map<String, Value>, old: &Value) {
     for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
         let empty = match spec.get(field) {
             None => true,
-            Some(Value::String(text)) => text.is_empty(),
+            Some(Value::String(text)) => text.is_empty() && field != "ipFamilyPolicy",
             Some(Value::Array(list)) => list.is_empty(),
             Some(_) => false,
         };

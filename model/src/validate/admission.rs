@@ -89,7 +89,7 @@ fn one_webhook(hook: &Value, path: &str, same_conditions: bool, errors: &mut Err
 /// Complains about a word outside the listed ones, if there is any.
 fn known(value: &Value, path: &str, field: &str, allowed: &[&str], errors: &mut Errors) {
     let given = text(value, field);
-    if !given.is_empty() && !allowed.contains(&given) {
+    if !value[field].is_null() && !allowed.contains(&given) {
         let path = format!("{path}.{field}");
         errors.push(FieldError::not_supported(path, given, allowed));
     }

@@ -27,7 +27,8 @@ pub fn access_modes(spec: &Value, path: &str, detail: &str, errors: &mut Errors)
             errors.push(FieldError::not_supported(path.clone(), mode, &ACCESS_MODES));
         }
     }
-    if modes.len() > 1 && modes.iter().any(|mode| mode == "ReadWriteOncePod") {
+    let is_alone = |mode: &Value| mode == "ReadWriteOncePod";
+    if modes.iter().any(is_alone) && !modes.iter().all(is_alone) {
         let detail = "may not use ReadWriteOncePod with other access modes";
         errors.push(FieldError::forbidden(path, detail));
     }

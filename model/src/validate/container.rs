@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{Errors, device, environment, items, name, one_of, pod, probe, resources, text};
+use super::{
+    Errors, Form, device, environment, form, items, name, one_of, pod, probe, resources, text,
+};
 use crate::status::FieldError;
 
 pub use restart::may_restart;
@@ -272,9 +274,9 @@ fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mu
         }
         recursive(mount, &path, errors);
         let propagation = text(mount, "mountPropagation");
-        if !propagation.is_empty() {
-            let allowed = ["Bidirectional", "HostToContainer", "None"];
-            one_of(mount, &path, "mountPropagation", &allowed, errors);
+        if !mount["mountPropagation"].is_null() {
+            let known = Form::OneOf(&["Bidirectional", "HostToContainer", "None"]);
+            form::check(&[("mountPropagation", known)], mount, &path, errors);
             let privileged = container["securityContext"]["privileged"]
                 .as_bool()
                 .unwrap_or(false);
@@ -294,11 +296,11 @@ fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mu
 fn recursive(mount: &Value, path: &str, errors: &mut Errors) {
     const FIELD: &str = "recursiveReadOnly";
     let wanted = text(mount, FIELD);
+    let known = Form::OneOf(&["Disabled", "Enabled", "IfPossible"]);
+    form::check(&[(FIELD, known)], mount, path, errors);
     if wanted.is_empty() {
         return;
     }
-    let kinds = ["Disabled", "Enabled", "IfPossible"];
-    one_of(mount, path, FIELD, &kinds, errors);
     let mut refuse = |why: &str| errors.push(FieldError::forbidden(format!("{path}.{FIELD}"), why));
     if wanted != "Disabled" && mount["readOnly"] != true {
         refuse("may only be specified when readOnly is true");

@@ -56,7 +56,8 @@ pub(crate) fn check_names(names: &Value, path: &str, errors: &mut Errors) {
         } else {
             name::label_1035(given)
         };
-        if !given.is_empty() && !faults.is_empty() {
+        let is_item = field.ends_with(']');
+        if (is_item || !given.is_empty()) && !faults.is_empty() {
             let allowed = match mixed {
                 true => "may have mixed case, but should otherwise match: ",
                 false => "",

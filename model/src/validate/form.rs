@@ -29,6 +29,7 @@ pub enum Form {
 impl Form {
     pub const LABEL: Form = Form::Name(name::label);
     pub const SUBDOMAIN: Form = Form::Name(name::subdomain);
+    pub const FILLED_SUBDOMAIN: Form = Form::Filled(name::subdomain);
     pub const QUALIFIED: Form = Form::Filled(name::qualified);
     pub const SEGMENT: Form = Form::Name(name::path_segment);
     pub const LABEL_VALUE: Form = Form::Name(name::label_value);
@@ -40,7 +41,7 @@ impl Form {
     /// Those of `metav1`.
     pub const CONDITIONS: Form = Form::By(conditions);
 
-    fn check(self, value: &Value, path: &str, errors: &mut Errors) {
+    pub(crate) fn check(self, value: &Value, path: &str, errors: &mut Errors) {
         let given = value.as_str().unwrap_or_default();
         match self {
             Form::Name(_) if given.is_empty() => {}
@@ -96,6 +97,8 @@ fn conditions(list: &Value, path: &str, errors: &mut Errors) {
         for field in ["lastTransitionTime", "reason"] {
             Form::With(field).check(condition, &path, errors);
         }
+        let generation = [("observedGeneration", Form::NotNegative)];
+        check(&generation, condition, &path, errors);
         let reason = text(condition, "reason");
         let is_word = reason.starts_with(|first: char| first.is_ascii_alphabetic())
             && !reason.ends_with([',', ':'])

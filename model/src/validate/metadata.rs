@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{Errors, items, name, text};
+use super::{Errors, Form, items, name, text};
 use crate::kinds::Kind;
 use crate::meta;
 use crate::status::FieldError;
@@ -12,21 +12,8 @@ pub const ANNOTATIONS_MAX_BYTES: usize = 256 * 1024;
 
 pub fn create(kind: &Kind, object: &Value, errors: &mut Errors) {
     let own_name = meta::name(object);
-    let generated = meta::generate_name(object);
     let rule = |name: &str| kind.rules().check_name(name);
-    if !generated.is_empty() {
-        // The suffix follows, so a trailing dash is fine.
-        let checked = generated
-            .strip_suffix('-')
-            .map_or_else(|| generated.to_owned(), |stem| format!("{stem}a"));
-        for fault in rule(&checked) {
-            errors.push(FieldError::invalid(
-                "metadata.generateName",
-                generated,
-                fault,
-            ));
-        }
-    }
+    beginning(kind, object, errors);
     if own_name.is_empty() {
         errors.push(FieldError::required(
             "metadata.name",
@@ -55,6 +42,20 @@ pub fn create(kind: &Kind, object: &Value, errors: &mut Errors) {
     contents(kind, object, errors);
 }
 
+/// What names are drawn with.
+fn beginning(kind: &Kind, object: &Value, errors: &mut Errors) {
+    let given = meta::generate_name(object);
+    // The suffix follows, so a trailing dash is fine.
+    let checked = match given.strip_suffix('-') {
+        Some(stem) => format!("{stem}a"),
+        None if given.is_empty() => return,
+        None => given.to_owned(),
+    };
+    for fault in kind.rules().check_name(&checked) {
+        errors.push(FieldError::invalid("metadata.generateName", given, fault));
+    }
+}
+
 pub fn update(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
     for field in [
         "name",
@@ -71,6 +72,9 @@ pub fn update(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
                 "field is immutable",
             ));
         }
+    }
+    if meta::generate_name(new) != meta::generate_name(old) {
+        beginning(kind, new, errors);
     }
     if meta::generation(new) < meta::generation(old) {
         errors.push(FieldError::invalid(
@@ -97,7 +101,13 @@ pub fn update(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
             errors.push(FieldError::forbidden("metadata.finalizers", detail));
         }
     }
-    contents(kind, new, errors);
+    let mut found = Errors::new();
+    contents(kind, new, &mut found);
+    if !found.is_empty() {
+        let mut known = Errors::new();
+        contents(kind, old, &mut known);
+        errors.extend(found.into_iter().filter(|error| !known.contains(error)));
+    }
 }
 
 fn contents(kind: &Kind, object: &Value, errors: &mut Errors) {
@@ -110,18 +120,8 @@ fn contents(kind: &Kind, object: &Value, errors: &mut Errors) {
         false => items(&metadata["finalizers"]),
     };
     for (index, finalizer) in finalizers.iter().enumerate() {
-        let finalizer = finalizer.as_str().unwrap_or("");
         let path = format!("metadata.finalizers[{index}]");
-        let faults = name::qualified(finalizer);
-        let standard = matches!(finalizer, "orphan" | "foregroundDeletion" | "kubernetes");
-        if faults.is_empty() && !finalizer.contains('/') && !standard {
-            let detail = "name is neither a standard finalizer name nor is it fully qualified";
-            errors.push(FieldError::invalid(path, finalizer, detail));
-        } else {
-            for fault in faults {
-                errors.push(FieldError::invalid(path.clone(), finalizer, fault));
-            }
-        }
+        Form::Filled(name::finalizer).check(finalizer, &path, errors);
     }
     owners(&metadata["ownerReferences"], errors);
 }
@@ -131,12 +131,9 @@ fn owners(list: &Value, errors: &mut Errors) {
     for (index, owner) in items(list).iter().enumerate() {
         let path = format!("metadata.ownerReferences[{index}]");
         let field = |name: &str| format!("{path}.{name}");
-        if text(owner, "apiVersion")
-            .rsplit('/')
-            .next()
-            .unwrap_or("")
-            .is_empty()
-        {
+        let version = text(owner, "apiVersion");
+        let version = version.split_once('/').map_or(version, |(_, rest)| rest);
+        if version.is_empty() || version.contains('/') {
             errors.push(FieldError::invalid(
                 field("apiVersion"),
                 text(owner, "apiVersion"),

@@ -113,7 +113,17 @@ pub fn path_segment(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Keys of labels, annotations, selectors; finalizers; taints.
+/// A finalizer has a domain, unless it is one of Kubernetes' own.
+pub fn finalizer(text: &str) -> Vec<String> {
+    let mut faults = qualified(text);
+    let standard = matches!(text, "orphan" | "foregroundDeletion" | "kubernetes");
+    if faults.is_empty() && !text.contains('/') && !standard {
+        faults.push("name is neither a standard finalizer name nor is it fully qualified".into());
+    }
+    faults
+}
+
+/// Keys of labels, annotations, selectors; taints.
 pub fn qualified(text: &str) -> Vec<String> {
     let message = "must consist of alphanumeric characters, '-', '_' or '.', \
                    and must start and end with an alphanumeric character";

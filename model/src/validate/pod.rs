@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::{
-    Errors, Form, Forms, container, form, items, metadata, name, not_negative, one_of, resources,
-    scheduling, text, volume,
+    Errors, Form, Forms, container, form, items, metadata, name, one_of, resources, scheduling,
+    text, volume,
 };
 use crate::status::FieldError;
 
@@ -14,6 +14,11 @@ const POLICY: Form = Form::OneOf(&["Honor", "Ignore"]);
 const FORMS: Forms = &[
     ("os", Form::With("name")),
     ("os.name", Form::OneOf(&["linux", "windows"])),
+    (
+        "preemptionPolicy",
+        Form::OneOf(&["PreemptLowerPriority", "Never"]),
+    ),
+    ("runtimeClassName", Form::FILLED_SUBDOMAIN),
     ("dnsConfig.searches[]", Form::Filled(name::search_domain)),
     ("topologySpreadConstraints[].nodeAffinityPolicy", POLICY),
     ("topologySpreadConstraints[].nodeTaintsPolicy", POLICY),
@@ -43,7 +48,6 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
     );
     let dns = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
     one_of(spec, path, "dnsPolicy", &dns, errors);
-    not_negative(spec, path, &["terminationGracePeriodSeconds"], errors);
     if let Some(seconds) = spec["activeDeadlineSeconds"].as_i64()
         && !(1..=i64::from(i32::MAX)).contains(&seconds)
     {
@@ -61,7 +65,6 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
     named(spec, path, "hostnameOverride", name::subdomain, errors);
     named(spec, path, "subdomain", name::label, errors);
     named(spec, path, "priorityClassName", name::subdomain, errors);
-    named(spec, path, "runtimeClassName", name::subdomain, errors);
     for (index, alias) in items(&spec["hostAliases"]).iter().enumerate() {
         let path = format!("{path}.hostAliases[{index}]");
         for fault in name::address(text(alias, "ip")) {
@@ -150,7 +153,7 @@ pub fn profiles(context: &Value, path: &str, errors: &mut Errors) {
             profile["type"] == "Localhost",
             text(profile, "localhostProfile"),
         ) {
-            (true, "") => {
+            (true, "") if title != "seccomp" || profile["localhostProfile"].is_null() => {
                 let detail = format!("must be set when {title} type is Localhost");
                 errors.push(FieldError::required(path, detail));
             }
@@ -168,12 +171,12 @@ fn security(context: &Value, path: &str, errors: &mut Errors) {
     ids(context, path, errors);
     profiles(context, path, errors);
     for (field, known) in [
-        ("fsGroupChangePolicy", ["Always", "OnRootMismatch"]),
-        ("seLinuxChangePolicy", ["MountOption", "Recursive"]),
-        ("supplementalGroupsPolicy", ["Merge", "Strict"]),
+        ("fsGroupChangePolicy", &["Always", "OnRootMismatch"]),
+        ("seLinuxChangePolicy", &["MountOption", "Recursive"]),
+        ("supplementalGroupsPolicy", &["Merge", "Strict"]),
     ] {
-        if !text(context, field).is_empty() {
-            one_of(context, path, field, &known, errors);
+        if !context[field].is_null() {
+            Form::OneOf(known).check(&context[field], &format!("{path}.{field}"), errors);
         }
     }
     for (index, group) in items(&context["supplementalGroups"]).iter().enumerate() {
@@ -204,8 +207,23 @@ fn security(context: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Containers see the node's processes, or each other's.
+/// Containers see the node's processes, or each other's; and what a pod shares with its node is not its own to set.
 fn shared(spec: &Value, path: &str, errors: &mut Errors) {
+    const OF_IPC: [&str; 4] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
+    for (index, sysctl) in items(&spec["securityContext"]["sysctls"])
+        .iter()
+        .enumerate()
+    {
+        let name = text(sysctl, "name");
+        let dotted = name.replace('/', ".");
+        for (host, own) in [("hostNetwork", &["net."][..]), ("hostIPC", &OF_IPC)] {
+            if spec[host] == true && own.iter().any(|start| dotted.starts_with(start)) {
+                let field = format!("{path}.securityContext.sysctls[{index}].name");
+                let detail = format!("may not be specified when '{host}' is true");
+                errors.push(FieldError::invalid(field, name, detail));
+            }
+        }
+    }
     if spec["hostPID"] == true && spec["shareProcessNamespace"] == true {
         let field = format!("{path}.securityContext.shareProcessNamespace");
         let detail = "ShareProcessNamespace and HostPID cannot both be enabled";
@@ -492,40 +510,5 @@ pub fn ephemeral_update(new: &Value, old: &Value, errors: &mut Errors) {
             }
             Some(_) => {}
         }
-    }
-}
-
-/// Changes of a pod's status: a container that has ended for good stays ended.
-pub fn status_update(new: &Value, old: &Value, errors: &mut Errors) {
-    let before = &old["status"]["qosClass"];
-    if !before.is_null() && new["status"]["qosClass"] != *before {
-        let after = new["status"]["qosClass"].clone();
-        errors.push(FieldError::invalid(
-            "status.qosClass",
-            after,
-            "field is immutable",
-        ));
-    }
-    for (index, after) in items(&new["status"]["containerStatuses"])
-        .iter()
-        .enumerate()
-    {
-        let ended = items(&old["status"]["containerStatuses"])
-            .iter()
-            .find(|before| before["name"] == after["name"])
-            .map(|before| &before["state"]["terminated"])
-            .filter(|terminated| !terminated.is_null());
-        let Some(terminated) = ended else { continue };
-        let code = terminated["exitCode"].as_i64().unwrap_or(0);
-        if !after["state"]["terminated"].is_null()
-            || container::may_restart(&old["spec"], text(after, "name"), code)
-        {
-            continue;
-        }
-        let path = format!("status.containerStatuses[{index}].state");
-        errors.push(FieldError::forbidden(
-            path,
-            "may not be transitioned to non-terminated state",
-        ));
     }
 }

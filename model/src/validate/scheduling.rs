@@ -305,14 +305,6 @@ pub fn spreading(list: &Value, path: &str, errors: &mut Errors) {
                 format!("{path}.topologyKey"),
                 "can not be empty",
             ));
-        } else {
-            for fault in name::qualified(key) {
-                errors.push(FieldError::invalid(
-                    format!("{path}.topologyKey"),
-                    key,
-                    fault,
-                ));
-            }
         }
         one_of(
             constraint,

@@ -218,7 +218,7 @@ pub fn families(spec: &Value, errors: &mut Errors) {
     }
     let policy = text(spec, "ipFamilyPolicy");
     let allowed = ["SingleStack", "PreferDualStack", "RequireDualStack"];
-    if !policy.is_empty() && !allowed.contains(&policy) {
+    if !spec["ipFamilyPolicy"].is_null() && !allowed.contains(&policy) {
         errors.push(FieldError::not_supported(
             "spec.ipFamilyPolicy",
             policy,
@@ -228,15 +228,14 @@ pub fn families(spec: &Value, errors: &mut Errors) {
 }
 
 fn policies(spec: &Value, kind: &str, errors: &mut Errors) {
-    for field in ["externalTrafficPolicy", "internalTrafficPolicy"] {
-        let policy = text(spec, field);
-        if !policy.is_empty() && policy != "Cluster" && policy != "Local" {
-            errors.push(FieldError::not_supported(
-                format!("spec.{field}"),
-                policy,
-                &["Cluster", "Local"],
-            ));
-        }
+    let policy = text(spec, "externalTrafficPolicy");
+    if !matches!(policy, "" | "Cluster" | "Local") {
+        let path = "spec.externalTrafficPolicy";
+        errors.push(FieldError::not_supported(
+            path,
+            policy,
+            &["Cluster", "Local"],
+        ));
     }
     let distribution = &spec["trafficDistribution"];
     let known = ["PreferClose", "PreferSameNode", "PreferSameZone"];
@@ -251,8 +250,7 @@ fn policies(spec: &Value, kind: &str, errors: &mut Errors) {
     let external = !items(&spec["externalIPs"]).is_empty();
     let reached_from_outside =
         matches!(kind, "NodePort" | "LoadBalancer") || (kind == "ClusterIP" && external);
-    if !text(spec, "externalTrafficPolicy").is_empty() && !reached_from_outside {
-        let policy = text(spec, "externalTrafficPolicy");
+    if !policy.is_empty() && !reached_from_outside {
         let detail = "may only be set for externally-accessible services";
         errors.push(FieldError::invalid(
             "spec.externalTrafficPolicy",
@@ -270,11 +268,23 @@ fn policies(spec: &Value, kind: &str, errors: &mut Errors) {
             detail,
         ));
     }
-    for field in ["allocateLoadBalancerNodePorts", "loadBalancerClass"] {
-        if kind != "LoadBalancer" && !spec[field].is_null() {
+    for field in [
+        "allocateLoadBalancerNodePorts",
+        "loadBalancerClass",
+        "loadBalancerSourceRanges",
+    ] {
+        if kind != "LoadBalancer" && !spec[field].is_null() && spec[field] != json!([]) {
             let detail = "may only be used when `type` is 'LoadBalancer'";
             errors.push(FieldError::forbidden(format!("spec.{field}"), detail));
         }
+    }
+}
+
+/// Where a load balancer is reached.
+pub fn ingress(point: &Value, path: &str, errors: &mut Errors) {
+    if text(point, "ip").is_empty() && !point["ipMode"].is_null() {
+        let detail = "may not be specified when `ip` is not set";
+        errors.push(FieldError::forbidden(format!("{path}.ipMode"), detail));
     }
 }
 
@@ -283,6 +293,13 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
     let (new, old) = (&new["spec"], &old["spec"]);
     if text(old, "type") == "ExternalName" || text(new, "type") == "ExternalName" {
         return;
+    }
+    let class = &new["loadBalancerClass"];
+    if [new, old].iter().all(|spec| spec["type"] == "LoadBalancer")
+        && *class != old["loadBalancerClass"]
+    {
+        let (path, detail) = ("spec.loadBalancerClass", "may not change once set");
+        errors.push(FieldError::invalid(path, class.clone(), detail));
     }
     let [after, before] = [new, old].map(|spec| spec["healthCheckNodePort"].as_i64().unwrap_or(0));
     if before != 0 && after != 0 && after != before {

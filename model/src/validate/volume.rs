@@ -205,7 +205,6 @@ pub fn csi(source: &Value, path: &str, errors: &mut Errors) {
     let references = [
         "controllerPublishSecretRef",
         "controllerExpandSecretRef",
-        "nodeStageSecretRef",
         "nodePublishSecretRef",
         "nodeExpandSecretRef",
     ];

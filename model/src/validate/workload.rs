@@ -40,7 +40,7 @@ pub fn selector(spec: &Value, noun: &str, errors: &mut Errors) {
 /// The template of a workload whose selector is a LabelSelector.
 pub fn template(spec: &Value, errors: &mut Errors) {
     let selector = &spec["selector"];
-    let selected = |labels: &Value| selector.is_null() || selects(selector, labels);
+    let selected = |labels: &Value| !selector.is_null() && selects(selector, labels);
     template_for(spec, selected, errors);
 }
 
@@ -130,7 +130,7 @@ pub fn carries(wanted: &Value, labels: &Value) -> bool {
 }
 
 /// Whether a LabelSelector matches the labels, both as JSON.
-fn selects(selector: &Value, labels: &Value) -> bool {
+pub fn selects(selector: &Value, labels: &Value) -> bool {
     carries(&selector["matchLabels"], labels)
         && super::items(&selector["matchExpressions"])
             .iter()
@@ -162,6 +162,7 @@ pub fn status(status: &Value, errors: &mut Errors) {
     let number = |field: &str| status[field].as_i64().unwrap_or(0);
     for (field, most) in [
         ("updatedReplicas", "replicas"),
+        ("currentReplicas", "replicas"),
         ("fullyLabeledReplicas", "replicas"),
         ("readyReplicas", "replicas"),
         ("availableReplicas", "replicas"),

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
 use trireme_fairness::Mark;
 use trireme_model::kinds::{self, Kinds};
+use trireme_model::schema::{self, FieldValidation};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
@@ -464,6 +465,10 @@ impl Exchange<'_> {
         let decoded = body::decode_of(&self.target.kind, self.headers(), body)?;
         let options = self.write_options("CreateOptions")?;
         let binds = self.target.kind == *kinds::BINDING && self.target.name.is_empty();
+        if self.target.kind.is_virtual() && options.validation == FieldValidation::Strict {
+            let (mut copy, duplicates) = (decoded.object.clone(), decoded.duplicates.clone());
+            schema::check_parsed(&self.target.kind, &mut copy, duplicates, options.validation)?;
+        }
         if self.target.kind.is_virtual() && !binds {
             let answer = review::answer(&self.caller, &self.target, decoded.object).await?;
             return Ok(respond::value(
@@ -548,6 +553,12 @@ impl Exchange<'_> {
                 // Not all JSON is YAML: characters may be escaped in pairs.
                 let body = self.request.body();
                 let decoded = body::decode_json(body).or_else(|_| body::decode_yaml(body))?;
+                // Kubernetes merges no unknown field, whatever the client says. The first release did so with a warning, which
+                // holds for built-in kinds.
+                let mut options = options;
+                if target.kind.is_defined() && decoded.duplicates.is_empty() {
+                    options.validation = FieldValidation::Strict;
+                }
                 let request = ApplyRequest {
                     target,
                     object: decoded.object,

@@ -5,6 +5,7 @@ use std::fmt::Write;
 use super::{texts, unfit};
 use crate::cel::expression::Call;
 use crate::cel::meter::{Fault, Meter};
+use crate::cel::types::Type;
 use crate::cel::value::{Answer, Value};
 
 /// Digits behind the point where none are asked for.
@@ -41,6 +42,37 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a>
     }
     out.push_str(rest);
     Ok(Value::text(out))
+}
+
+/// What is wrong with a template for values of these types, as far as that is known before there are any.
+pub fn unfit_template(template: &str, types: &[Type]) -> Result<(), Fault> {
+    let mut types = types.iter();
+    let mut rest = template;
+    while let Some((_, after)) = rest.split_once('%') {
+        if let Some(after) = after.strip_prefix('%') {
+            rest = after;
+            continue;
+        }
+        let mut letters = precision(after)?.1.chars();
+        let verb = letters.next();
+        let verb = verb.ok_or_else(|| Fault::error("unexpected end of string"))?;
+        let of = types.next();
+        let sample =
+            match of.ok_or_else(|| Fault::error("index out of range: too few arguments"))? {
+                Type::Int => Value::Int(0),
+                Type::Bool => Value::Bool(false),
+                Type::Double => Value::Double(0.0),
+                Type::Text => Value::text("NaN"),
+                _ if matches!(verb, 'f' | 'e') => Value::Double(0.0),
+                _ => Value::Int(0),
+            };
+        clause(verb, 0, &sample)?;
+        rest = letters.as_str();
+    }
+    match types.next() {
+        Some(_) => Err(Fault::error("too many arguments supplied to string.format")),
+        None => Ok(()),
+    }
 }
 
 /// `.3` before a verb.

@@ -51,6 +51,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
             }
             Value::Uint(*number as u64)
         }
+        ("uint", Value::Text(_)) if text.starts_with('+') => return Err(unreadable()),
         ("uint", Value::Text(_)) => Value::Uint(text.parse().map_err(|_| unreadable())?),
         _ => return unfit(call, &values),
     })

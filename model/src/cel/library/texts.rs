@@ -30,7 +30,7 @@ pub fn text(value: &Value<'_>) -> Option<String> {
         Value::Uint(number) => number.to_string(),
         Value::Double(number) => general(*number),
         Value::Bytes(bytes) => String::from_utf8_lossy(bytes).into_owned(),
-        Value::Duration(nanos) => format!("{}s", general(*nanos as f64 / 1e9)),
+        Value::Duration(nanos) => format!("{}s", *nanos as f64 / 1e9),
         Value::Timestamp(time) => time.to_string(),
         Value::Type(name) => (*name).to_owned(),
         Value::Ip(address) => address.to_string(),
@@ -48,7 +48,7 @@ pub fn general(number: f64) -> String {
         return if number > 0.0 { "+Inf" } else { "-Inf" }.to_owned();
     }
     let size = number.abs();
-    if size == 0.0 || (1e-4..1e21).contains(&size) {
+    if size == 0.0 || (1e-4..1e6).contains(&size) {
         return number.to_string();
     }
     let shown = format!("{number:e}");
@@ -71,7 +71,8 @@ mod tests {
             (0.5, "0.5"),
             (1e21, "1e+21"),
             (-1.5e-7, "-1.5e-07"),
-            (123_456_789.0, "123456789"),
+            (123_456.0, "123456"),
+            (123_456_789.0, "1.23456789e+08"),
             (f64::INFINITY, "+Inf"),
         ] {
             assert_eq!(general(number), text);

@@ -31,7 +31,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
         "getHost" => Value::text(url.host.as_str()),
         "getHostname" => Value::text(url.name()),
         "getPort" => Value::text(url.port()),
-        "getEscapedPath" => Value::text(url.path.as_str()),
+        "getEscapedPath" => Value::text(escaped(&url.path)),
         "getQuery" => {
             let entry = |(name, values): (String, Vec<String>)| {
                 let name: Rc<str> = name.into();
@@ -44,4 +44,14 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
         }
         _ => return unfit(call, &values),
     })
+}
+
+/// A path with escapes for what it may not hold as it is. Those that it has stay.
+fn escaped(path: &str) -> String {
+    let one =
+        |byte: u8| match byte.is_ascii_alphanumeric() || b"-_.~!$&'()*+,;=:@[]%/".contains(&byte) {
+            true => char::from(byte).to_string(),
+            false => format!("%{byte:02X}"),
+        };
+    path.bytes().map(one).collect()
 }

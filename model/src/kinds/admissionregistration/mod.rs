@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::defaults::{default, default_text, each};
+use crate::defaults::{default, each};
 use crate::kinds::rules::age;
 use crate::meta::{self, map_mut};
 use crate::table::Column;
@@ -27,7 +27,7 @@ fn rules(map: &mut Map<String, Value>, field: &str) {
 }
 
 fn matching(map: &mut Map<String, Value>) {
-    default_text(map, "matchPolicy", "Equivalent");
+    default(map, "matchPolicy", "Equivalent");
     for field in ["namespaceSelector", "objectSelector"] {
         default(map, field, json!({}));
     }
@@ -36,7 +36,7 @@ fn matching(map: &mut Map<String, Value>) {
 /// What an entry of a webhook configuration may leave out.
 fn webhook(webhook: &mut Value) {
     let map = map_mut(webhook);
-    default_text(map, "failurePolicy", "Fail");
+    default(map, "failurePolicy", "Fail");
     default(map, "timeoutSeconds", 10);
     matching(map);
     rules(map, "rules");

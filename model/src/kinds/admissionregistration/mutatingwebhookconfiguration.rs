@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{GROUP, PACKAGE, webhook, webhook_cells, webhook_columns};
-use crate::defaults::{default_text, each};
+use crate::defaults::{default, each};
 use crate::kinds::row::{Row, grouped};
 use crate::kinds::rules::{Errors, Rules};
 use crate::meta::map_mut;
@@ -30,7 +30,7 @@ impl Rules for MutatingWebhookConfiguration {
     fn default(&self, object: &mut Value) {
         for entry in each(Some(map_mut(object)), "webhooks") {
             webhook(entry);
-            default_text(map_mut(entry), "reinvocationPolicy", "Never");
+            default(map_mut(entry), "reinvocationPolicy", "Never");
         }
     }
 

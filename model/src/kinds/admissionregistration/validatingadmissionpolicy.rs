@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{GROUP, PACKAGE, policy_cells, policy_columns, resources};
-use crate::defaults::{child, default_text};
+use crate::defaults::{child, default};
 use crate::kinds::row::{Row, STATUS, grouped};
 use crate::kinds::rules::{Errors, Rules};
 use crate::status::FieldError;
@@ -41,7 +41,7 @@ fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
 impl Rules for ValidatingAdmissionPolicy {
     fn default(&self, object: &mut Value) {
         let spec = child(object, "spec");
-        default_text(spec, "failurePolicy", "Fail");
+        default(spec, "failurePolicy", "Fail");
         resources(spec, "matchConstraints");
     }
 

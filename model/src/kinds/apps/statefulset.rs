@@ -82,8 +82,7 @@ impl Rules for StatefulSet {
 
     fn check(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
-        let numbers = ["replicas", "minReadySeconds", "revisionHistoryLimit"];
-        not_negative(spec, "spec", &numbers, errors);
+        not_negative(spec, "spec", &["replicas", "minReadySeconds"], errors);
         not_negative(&spec["ordinals"], "spec.ordinals", &["start"], errors);
         let policies = ["OrderedReady", "Parallel"];
         one_of(spec, "spec", "podManagementPolicy", &policies, errors);
@@ -162,9 +161,11 @@ fn child_of<'a>(
 /// The specification with a volume in its template for each claim, as its pods have.
 fn with_volumes(spec: &Value) -> Value {
     let mut spec = spec.clone();
+    let mut seen = std::collections::BTreeSet::new();
     let names: Vec<Value> = items(&spec["volumeClaimTemplates"])
         .iter()
         .map(|claim| claim["metadata"]["name"].clone())
+        .filter(|name| seen.insert(name.to_string()))
         .collect();
     if names.is_empty() || !spec["template"]["spec"].is_object() {
         return spec;

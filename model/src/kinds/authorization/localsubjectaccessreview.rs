@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use super::selfsubjectaccessreview::selectors;
 use super::subjectaccessreview::somebody;
 use super::{GROUP, PACKAGE};
 use crate::kinds::row::{Row, review};
@@ -27,6 +28,7 @@ impl Rules for LocalSubjectAccessReview {
     fn check(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         somebody(spec, errors);
+        selectors(spec, errors);
         let asked = text(&spec["resourceAttributes"], "namespace");
         if asked != meta::namespace(object) {
             let detail = "must match metadata.namespace";

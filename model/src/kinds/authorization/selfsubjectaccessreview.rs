@@ -1,11 +1,12 @@
 //! SelfSubjectAccessReview: may I do this?
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{GROUP, PACKAGE};
 use crate::kinds::row::{Row, review};
 use crate::kinds::rules::{Errors, Rules};
 use crate::status::FieldError;
+use crate::validate::{items, metadata, text};
 
 pub static ROW: Row = review(
     GROUP,
@@ -42,5 +43,40 @@ pub(super) fn one_question(spec: &Value, errors: &mut Errors) {
             Value::Null,
             detail,
         ));
+    }
+    selectors(spec, errors);
+}
+
+/// A question may be about the objects that selectors choose, each as a text or in parts.
+pub(super) fn selectors(spec: &Value, errors: &mut Errors) {
+    for field in ["fieldSelector", "labelSelector"] {
+        let selector = &spec["resourceAttributes"][field];
+        let path = format!("spec.resourceAttributes.{field}");
+        let (raw, parts) = (
+            text(selector, "rawSelector"),
+            items(&selector["requirements"]),
+        );
+        if !selector.is_null() && raw.is_empty() && parts.is_empty() {
+            let detail =
+                format!("when {path} is specified, requirements or rawSelector is required");
+            errors.push(FieldError::required(format!("{path}.requirements"), detail));
+        } else if !raw.is_empty() && !parts.is_empty() {
+            let detail = "may not specified at the same time as requirements";
+            errors.push(FieldError::invalid(
+                format!("{path}.rawSelector"),
+                raw,
+                detail,
+            ));
+        }
+        if field == "labelSelector" {
+            let mut found = Errors::new();
+            metadata::selector(&json!({"matchExpressions": parts}), &path, &mut found);
+            // An operator of a later release narrows nothing.
+            found.retain(|error| !error.field.ends_with(".operator"));
+            errors.extend(found.into_iter().map(|error| FieldError {
+                field: error.field.replace("matchExpressions", "requirements"),
+                ..error
+            }));
+        }
     }
 }

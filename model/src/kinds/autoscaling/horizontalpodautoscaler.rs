@@ -101,7 +101,16 @@ impl Rules for HorizontalPodAutoscaler {
             }
             _ => {}
         }
-        reference(&spec["scaleTargetRef"], "spec.scaleTargetRef", errors);
+        let target = &spec["scaleTargetRef"];
+        reference(target, "spec.scaleTargetRef", errors);
+        let version = text(target, "apiVersion");
+        if !version.contains('/') && target["kind"] != "ReplicationController" {
+            let (path, detail) = (
+                "spec.scaleTargetRef.apiVersion",
+                "apiVersion must specify API group",
+            );
+            errors.push(FieldError::invalid(path, version, detail));
+        }
         for (index, metric) in items(&spec["metrics"]).iter().enumerate() {
             check_metric(metric, &format!("spec.metrics[{index}]"), errors);
         }
@@ -419,8 +428,7 @@ mod tests {
     use super::*;
 
     fn faults(given: Value) -> Vec<String> {
-        let mut spec =
-            json!({"maxReplicas": 3, "scaleTargetRef": {"kind": "Deployment", "name": "web"}});
+        let mut spec = json!({"maxReplicas": 3, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}});
         for (field, value) in given.as_object().into_iter().flatten() {
             spec[field] = value.clone();
         }
@@ -484,7 +492,7 @@ mod tests {
             (json!({"minReplicas": 4}), "spec.maxReplicas"),
             (json!({"maxReplicas": 0}), "spec.maxReplicas"),
             (
-                json!({"scaleTargetRef": {"kind": "Deployment"}}),
+                json!({"scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment"}}),
                 "spec.scaleTargetRef.name",
             ),
             (metric("Cpu", "resource", json!({})), "spec.metrics[0].type"),

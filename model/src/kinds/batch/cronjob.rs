@@ -11,7 +11,7 @@ use crate::meta::{self, map_mut};
 use crate::status::FieldError;
 use crate::table::cells::{containers, list, or, selector, string};
 use crate::table::{Column, since};
-use crate::validate::{metadata, not_negative, one_of, text};
+use crate::validate::{not_negative, one_of, text};
 
 pub static ROW: Row = Row {
     short_names: &["cj"],
@@ -66,16 +66,6 @@ impl Rules for CronJob {
             errors,
         );
         let template = &spec["jobTemplate"];
-        metadata::labels(
-            &template["metadata"]["labels"],
-            "spec.jobTemplate.metadata.labels",
-            errors,
-        );
-        metadata::annotations(
-            &template["metadata"]["annotations"],
-            "spec.jobTemplate.metadata.annotations",
-            errors,
-        );
         // Checked as the Job that it becomes.
         let mut job_spec = template["spec"].clone();
         job::specification(map_mut(&mut job_spec));

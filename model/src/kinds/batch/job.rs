@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::finished;
+use super::{finished, status};
 use crate::defaults::{child, default, each, template};
 use crate::indexes::Indexes;
 use crate::kinds::row::{Row, STATUS, grouped};
@@ -179,22 +179,7 @@ impl Rules for Job {
     }
 
     fn check_status(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        let status = &new["status"];
-        let numbers = ["active", "succeeded", "failed", "ready", "terminating"];
-        not_negative(status, "status", &numbers, errors);
-        for (condition, noun) in [("Complete", "complete"), ("Failed", "failed")] {
-            if finished::has(&old["status"], condition) && !finished::has(status, condition) {
-                let detail =
-                    format!("cannot disable the {condition}=True condition of a {noun} job");
-                let shown = status["conditions"].clone();
-                errors.push(FieldError::invalid("status.conditions", shown, detail));
-            }
-        }
-        if finished::has(status, "Complete") && finished::has(status, "Failed") {
-            let detail = "cannot set Complete=True and Failed=true conditions";
-            let shown = status["conditions"].clone();
-            errors.push(FieldError::invalid("status.conditions", shown, detail));
-        }
+        status::check(new, old, errors);
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
@@ -290,7 +275,7 @@ pub(super) fn specification(spec: &mut serde_json::Map<String, Value>) {
     template(spec);
 }
 
-fn is_indexed(spec: &Value) -> bool {
+pub(super) fn is_indexed(spec: &Value) -> bool {
     text(spec, "completionMode") == "Indexed"
 }
 
@@ -300,11 +285,13 @@ fn generated_labels(object: &Value, errors: &mut Errors) {
         return;
     }
     let labels = &object["spec"]["template"]["metadata"]["labels"];
+    let mut generated = json!({});
     for (keys, value) in [
         (OWNER_LABELS, meta::uid(object)),
         (NAME_LABELS, meta::name(object)),
     ] {
         for key in keys {
+            generated[key] = value.into();
             let given = text(labels, key);
             if given != value {
                 errors.push(FieldError::invalid(
@@ -314,6 +301,15 @@ fn generated_labels(object: &Value, errors: &mut Errors) {
                 ));
             }
         }
+    }
+    let selector = &object["spec"]["selector"];
+    if !workload::selects(selector, &generated) {
+        let detail = "`selector` not auto-generated";
+        errors.push(FieldError::invalid(
+            "spec.selector",
+            selector.clone(),
+            detail,
+        ));
     }
 }
 
@@ -463,7 +459,7 @@ fn failure_policy(spec: &Value, path: &str, errors: &mut Errors) {
 fn exit_codes(codes: &Value, path: &str, containers: &[&str], errors: &mut Errors) {
     one_of(codes, path, "operator", &["In", "NotIn"], errors);
     let container = text(codes, "containerName");
-    if !container.is_empty() && !containers.contains(&container) {
+    if !codes["containerName"].is_null() && !containers.contains(&container) {
         let detail = "must be one of the container or initContainer names in the pod template";
         errors.push(FieldError::invalid(
             format!("{path}.containerName"),

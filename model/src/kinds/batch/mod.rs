@@ -3,3 +3,4 @@
 pub(super) mod cronjob;
 mod finished;
 pub(super) mod job;
+mod status;

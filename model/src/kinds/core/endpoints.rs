@@ -45,9 +45,13 @@ impl Rules for Endpoints {
     fn forms(&self) -> Forms {
         const FORMS: Forms = &[
             ("subsets[].addresses[].hostname", Form::LABEL),
-            ("subsets[].addresses[].nodeName", Form::SUBDOMAIN),
+            ("subsets[].addresses[].nodeName", Form::FILLED_SUBDOMAIN),
             ("subsets[].notReadyAddresses[].hostname", Form::LABEL),
-            ("subsets[].notReadyAddresses[].nodeName", Form::SUBDOMAIN),
+            (
+                "subsets[].notReadyAddresses[].nodeName",
+                Form::FILLED_SUBDOMAIN,
+            ),
+            ("subsets[].ports[].appProtocol", Form::QUALIFIED),
         ];
         FORMS
     }

@@ -26,6 +26,10 @@ impl Rules for Event {
         true
     }
 
+    fn check_name(&self, name: &str) -> Vec<String> {
+        name::path_segment(name)
+    }
+
     fn check(&self, object: &Value, errors: &mut Errors) {
         subject_is_near(object, errors);
         if !object["eventTime"].is_null() {

@@ -179,7 +179,9 @@ fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors)
         #[allow(clippy::cast_precision_loss, reason = "a message shows six digits")]
         let widest = most.nanos() as f64 / least.nanos() as f64;
         // Both sides times the minimum, so that nothing is rounded.
-        if ratio.milli().saturating_mul(least.nanos()) > most.nanos().saturating_mul(1000) {
+        let is_wider =
+            ratio.milli().saturating_mul(least.nanos()) > most.nanos().saturating_mul(1000);
+        if is_wider || least.is_negative() {
             let detail = format!("ratio {ratio} is greater than max/min = {widest:.6}");
             wrong("maxLimitRequestRatio", ratio, detail);
         }

@@ -8,7 +8,7 @@ use crate::kinds::rules::{Errors, Grants, Rules, age};
 use crate::meta;
 use crate::status::FieldError;
 use crate::table::{Column, cells};
-use crate::validate::{items, name};
+use crate::validate::{Form, Forms, name, text};
 
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
@@ -66,16 +66,20 @@ impl Rules for Namespace {
         name::label(name)
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
-        for (index, finalizer) in items(&object["spec"]["finalizers"]).iter().enumerate() {
-            let finalizer = finalizer.as_str().unwrap_or("");
-            for fault in name::qualified(finalizer) {
-                errors.push(FieldError::invalid(
-                    format!("spec.finalizers[{index}]"),
-                    finalizer,
-                    fault,
-                ));
-            }
+    fn forms(&self) -> Forms {
+        const FORMS: Forms = &[("spec.finalizers[]", Form::Filled(name::finalizer))];
+        FORMS
+    }
+
+    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+        let (wanted, time) = match meta::deletion_timestamp(new) {
+            Some(_) => ("Terminating", "not empty"),
+            None => ("Active", "empty"),
+        };
+        let phase = text(&new["status"], "phase");
+        if !phase.is_empty() && phase != wanted {
+            let detail = format!("may only be '{wanted}' if `deletionTimestamp` is {time}");
+            errors.push(FieldError::invalid("status.Phase", phase, detail));
         }
     }
 

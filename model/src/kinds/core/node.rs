@@ -65,6 +65,24 @@ impl Rules for Node {
         }
     }
 
+    /// Who knows only `podCIDR` changes that alone, so it counts more than the list.
+    fn prepare_create(&self, object: &mut Value) {
+        let (range, first) = (
+            text(&object["spec"], "podCIDR"),
+            &object["spec"]["podCIDRs"][0],
+        );
+        if !range.is_empty() && first != range {
+            object["spec"]["podCIDRs"] = json!([range]);
+        }
+    }
+
+    fn prepare_update(&self, new: &mut Value, old: &Value) {
+        let differs = |field: &&str| new["spec"][*field] != old["spec"][*field];
+        if ["podCIDR", "podCIDRs"].iter().any(differs) {
+            self.prepare_create(new);
+        }
+    }
+
     /// Node agents register with their status.
     fn first_status(&self, object: &Value) -> Option<Value> {
         Some(object.get("status").cloned().unwrap_or_else(|| json!({})))

@@ -50,6 +50,12 @@ fn sources(spec: &Value) -> Vec<(&str, &Value)> {
         .collect()
 }
 
+fn filled(given: &Value, path: &str, errors: &mut Errors) {
+    if given == "" {
+        errors.push(FieldError::required(path, "an empty string is disallowed"));
+    }
+}
+
 impl Rules for PersistentVolume {
     fn default(&self, object: &mut Value) {
         let spec = child(object, "spec");
@@ -66,6 +72,7 @@ impl Rules for PersistentVolume {
 
     fn forms(&self) -> Forms {
         const FORMS: Forms = &[
+            ("spec.volumeAttributesClassName", Form::By(filled)),
             ("spec.csi.controllerPublishSecretRef.name", Form::SUBDOMAIN),
             ("spec.csi.controllerPublishSecretRef.namespace", Form::LABEL),
             ("spec.csi.controllerExpandSecretRef.name", Form::SUBDOMAIN),
@@ -137,6 +144,11 @@ impl Rules for PersistentVolume {
         if sources(after) != sources(before) {
             let detail = "spec.persistentvolumesource is immutable after creation";
             errors.push(FieldError::forbidden("spec.persistentvolumesource", detail));
+        }
+        let class = "volumeAttributesClassName";
+        if !text(before, class).is_empty() && after[class].is_null() {
+            let detail = "update from non-nil value to nil is forbidden";
+            errors.push(FieldError::forbidden(format!("spec.{class}"), detail));
         }
         let immutable = "field is immutable";
         fixed(after, before, &["volumeMode"], immutable, errors);
@@ -226,10 +238,10 @@ mod tests {
         let share = json!({"nfs": {"server": "s", "path": "/share"}});
         assert_eq!(elsewhere(share), Vec::<String>::new());
         let secret = json!({"name": "s"});
-        let disk = json!({"csi": {"driver": "disks.example.com", "nodeStageSecretRef": secret}});
+        let disk = json!({"csi": {"driver": "disks.example.com", "nodePublishSecretRef": secret}});
         let expected = [
             "spec.csi.volumeHandle: Required value",
-            "spec.csi.nodeStageSecretRef.namespace: Required value",
+            "spec.csi.nodePublishSecretRef.namespace: Required value",
         ];
         assert_eq!(elsewhere(disk), expected);
         spec["nodeAffinity"] = Value::Null;

@@ -12,7 +12,7 @@ use crate::mirror;
 use crate::status::FieldError;
 use crate::strategy::quality_of_service;
 use crate::table::{Column, pod as table};
-use crate::validate::{Form, Forms, items, pod as validate};
+use crate::validate::{Forms, items, pod as validate, pod_status, text};
 
 pub static ROW: Row = Row {
     short_names: &["po"],
@@ -59,8 +59,12 @@ impl Rules for Pod {
         Some(json!({"phase": "Pending", "qosClass": quality_of_service(object)}))
     }
 
-    /// The class was decided when the pod was made.
+    /// The class was decided when the pod was made. Who knows only `podIP` changes that alone, so it counts more than the list.
     fn prepare_status(&self, new: &mut Value, old: &Value) {
+        let (address, first) = (text(&new["status"], "podIP"), &new["status"]["podIPs"][0]);
+        if !address.is_empty() && !first.is_null() && first["ip"] != address {
+            new["status"]["podIPs"] = json!([{"ip": address}]);
+        }
         if new["status"].get("qosClass").is_none() {
             let class = old
                 .get("status")
@@ -74,18 +78,7 @@ impl Rules for Pod {
     }
 
     fn forms(&self) -> Forms {
-        const FORMS: Forms = &[
-            ("status.conditions[].type", Form::QUALIFIED),
-            ("status.conditions[].observedGeneration", Form::NotNegative),
-            ("status.observedGeneration", Form::NotNegative),
-            ("status.nominatedNodeName", Form::SUBDOMAIN),
-            ("status.podIP", Form::ADDRESS),
-            ("status.podIPs", Form::Set),
-            ("status.podIPs[].ip", Form::ADDRESS),
-            ("status.hostIPs", Form::Set),
-            ("status.hostIPs[].ip", Form::ADDRESS),
-        ];
-        FORMS
+        pod_status::FORMS
     }
 
     fn check(&self, object: &Value, errors: &mut Errors) {
@@ -108,7 +101,7 @@ impl Rules for Pod {
     }
 
     fn check_status(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        validate::status_update(new, old, errors);
+        pod_status::update(new, old, errors);
     }
 
     fn columns(&self) -> Vec<Column<'_>> {

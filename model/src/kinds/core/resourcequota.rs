@@ -1,5 +1,7 @@
 //! ResourceQuota: what a namespace's objects may ask for all together, and how many there may be.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use crate::kinds::row::{Row, STATUS, core};
@@ -61,8 +63,13 @@ impl Rules for ResourceQuota {
     }
 
     fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        let path = ["spec", "scopes"];
-        fixed(new, old, &path, "field is immutable", errors);
+        let [after, before] = [new, old].map(|quota| {
+            let scopes = items(&quota["spec"]["scopes"]).iter();
+            scopes.map(Value::as_str).collect::<BTreeSet<_>>()
+        });
+        if after != before {
+            fixed(new, old, &["spec", "scopes"], "field is immutable", errors);
+        }
     }
 
     fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {

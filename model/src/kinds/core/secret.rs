@@ -2,7 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::defaults::default_text;
 use crate::kinds::row::{Row, core};
@@ -117,11 +117,17 @@ fn docker_config(data: &Value, key: &str, errors: &mut Errors) {
     let path = format!("data[{key}]");
     if data[key].is_null() {
         errors.push(FieldError::required(path, ""));
-    } else if let Err(error) = serde_json::from_slice::<Value>(&decoded_bytes(&data[key])) {
+    } else if let Err(error) =
+        serde_json::from_slice::<Option<Map<String, Value>>>(&decoded_bytes(&data[key]))
+    {
         errors.push(FieldError::invalid(
             path,
             "<secret contents redacted>",
-            error.to_string(),
+            match error.is_data() {
+                // The library's words would show the content.
+                true => "must be a JSON object".to_owned(),
+                false => error.to_string(),
+            },
         ));
     }
 }

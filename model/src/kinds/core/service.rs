@@ -99,6 +99,11 @@ impl Rules for Service {
             ("spec.ports[].appProtocol", Form::QUALIFIED),
             ("spec.loadBalancerClass", Form::QUALIFIED),
             (
+                "spec.internalTrafficPolicy",
+                Form::OneOf(&["Cluster", "Local"]),
+            ),
+            ("status.loadBalancer.ingress[]", Form::By(validate::ingress)),
+            (
                 "spec.loadBalancerSourceRanges[]",
                 Form::Filled(|it| name::range(it.trim())),
             ),

@@ -3,11 +3,9 @@
 use serde_json::Value;
 
 use crate::kinds::row::{CREATE, Row, core, other};
-use crate::kinds::rules::{Errors, Grants, Rules, age};
+use crate::kinds::rules::{Grants, Rules, age};
 use crate::meta;
-use crate::status::FieldError;
 use crate::table::Column;
-use crate::validate::{items, name, text};
 
 pub static ROW: Row = Row {
     short_names: &["sa"],
@@ -30,21 +28,6 @@ pub static ROW: Row = Row {
 struct ServiceAccount;
 
 impl Rules for ServiceAccount {
-    fn check(&self, object: &Value, errors: &mut Errors) {
-        for (index, secret) in items(&object["imagePullSecrets"]).iter().enumerate() {
-            let own = text(secret, "name");
-            if !own.is_empty() {
-                for fault in name::subdomain(own) {
-                    errors.push(FieldError::invalid(
-                        format!("imagePullSecrets[{index}].name"),
-                        own,
-                        fault,
-                    ));
-                }
-            }
-        }
-    }
-
     fn columns(&self) -> Vec<Column<'_>> {
         vec![Column::NAME, Column::AGE]
     }

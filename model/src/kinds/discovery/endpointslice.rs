@@ -46,8 +46,9 @@ impl Rules for EndpointSlice {
 
     fn forms(&self) -> Forms {
         const FORMS: Forms = &[
-            ("endpoints[].hostname", Form::LABEL),
-            ("endpoints[].nodeName", Form::SUBDOMAIN),
+            ("endpoints[].hostname", Form::Filled(name::label)),
+            ("endpoints[].nodeName", Form::FILLED_SUBDOMAIN),
+            ("ports[].appProtocol", Form::QUALIFIED),
             ("endpoints[].hints.forZones", Form::Keyed("name")),
             ("endpoints[].hints.forZones[].name", Form::LABEL_VALUE),
             ("endpoints[].hints.forNodes", Form::Keyed("name")),

@@ -8,7 +8,7 @@ use crate::kinds::rules::{Errors, Grants, Rules};
 use crate::meta::map_mut;
 use crate::status::FieldError;
 use crate::table::Column;
-use crate::validate::text;
+use crate::validate::{Form, text};
 
 pub static ROW: Row = Row {
     short_names: &["ev"],
@@ -79,13 +79,17 @@ impl Rules for Event {
             let changed = FIXED
                 .into_iter()
                 .filter(|it| said(&new[*it]) != said(&old[*it]));
-            errors.extend(
-                changed.map(|field| {
-                    FieldError::invalid(field, new[field].clone(), "field is immutable")
-                }),
-            );
+            errors.extend(changed.map(|field| {
+                let shown = if field == "reportingComponent" {
+                    "reportingController"
+                } else {
+                    field
+                };
+                FieldError::invalid(shown, new[field].clone(), "field is immutable")
+            }));
             return;
         }
+        Form::SUBDOMAIN.check(&new["metadata"]["name"], "metadata.name", errors);
         if new["eventTime"].is_null() {
             errors.push(FieldError::required("eventTime", ""));
         }

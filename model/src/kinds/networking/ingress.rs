@@ -47,12 +47,16 @@ impl Rules for Ingress {
 
     fn forms(&self) -> Forms {
         const FORMS: Forms = &[
-            ("spec.defaultBackend.resource.apiGroup", Form::SUBDOMAIN),
+            ("spec.tls[].secretName", Form::SUBDOMAIN),
+            (
+                "spec.defaultBackend.resource.apiGroup",
+                Form::FILLED_SUBDOMAIN,
+            ),
             ("spec.defaultBackend.resource.kind", Form::SEGMENT),
             ("spec.defaultBackend.resource.name", Form::SEGMENT),
             (
                 "spec.rules[].http.paths[].backend.resource.apiGroup",
-                Form::SUBDOMAIN,
+                Form::FILLED_SUBDOMAIN,
             ),
             (
                 "spec.rules[].http.paths[].backend.resource.kind",
@@ -147,16 +151,6 @@ fn check_new(object: &Value, errors: &mut Errors) {
         let path = format!("metadata.annotations[{CLASS_ANNOTATION}]");
         let detail = "can not be set when the class field is also set";
         errors.push(FieldError::invalid(path, class, detail));
-    }
-    for (index, tls) in items(&object["spec"]["tls"]).iter().enumerate() {
-        let secret = text(tls, "secretName");
-        if secret.is_empty() {
-            continue;
-        }
-        for fault in name::subdomain(secret) {
-            let path = format!("spec.tls[{index}].secretName");
-            errors.push(FieldError::invalid(path, secret, fault));
-        }
     }
 }
 

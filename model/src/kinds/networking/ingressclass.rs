@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::defaults::{child, default_text};
+use crate::defaults::{child, default};
 use crate::ingress::CONTROLLER;
 use crate::kinds::row::{Row, grouped};
 use crate::kinds::rules::{Errors, Rules, age};
@@ -37,7 +37,7 @@ impl Rules for IngressClass {
     fn default(&self, object: &mut Value) {
         if object["spec"]["parameters"].is_object() {
             let parameters = child(&mut object["spec"], "parameters");
-            default_text(parameters, "scope", "Cluster");
+            default(parameters, "scope", "Cluster");
         }
     }
 
@@ -48,7 +48,7 @@ impl Rules for IngressClass {
     fn forms(&self) -> Forms {
         const FORMS: Forms = &[
             ("spec.controller", Form::Name(name::domain_path)),
-            ("spec.parameters.apiGroup", Form::SUBDOMAIN),
+            ("spec.parameters.apiGroup", Form::FILLED_SUBDOMAIN),
             ("spec.parameters.kind", Form::SEGMENT),
             ("spec.parameters.name", Form::SEGMENT),
             ("spec.parameters.namespace", Form::LABEL),

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::defaults::{child, default_text, each};
+use crate::defaults::{child, default, each};
 use crate::kinds::row::{Row, grouped};
 use crate::kinds::rules::{Errors, Grants, Rules, age};
 use crate::meta::{self, map_mut};
@@ -37,7 +37,7 @@ impl Rules for NetworkPolicy {
         for direction in ["ingress", "egress"] {
             for rule in each(Some(spec), direction) {
                 for port in each(rule.as_object_mut(), "ports") {
-                    default_text(map_mut(port), "protocol", "TCP");
+                    default(map_mut(port), "protocol", "TCP");
                 }
             }
         }
@@ -131,8 +131,8 @@ fn port(given: &Value, path: &str, errors: &mut Errors) {
     let of_last = format!("{path}.endPort");
     match &given["port"] {
         Value::Null if last.is_some() => {
-            let detail = "must be specified when `endPort` is specified";
-            errors.push(FieldError::required(of_port, detail));
+            let detail = "may not be specified when `port` is not specified";
+            errors.push(FieldError::invalid(of_last, last, detail));
         }
         Value::Null => {}
         Value::String(port) => {
@@ -310,7 +310,7 @@ mod tests {
             [format!("{peer}.ipBlock")]
         );
         let port = "spec.ingress[0].ports[0]";
-        assert_eq!(at(json!({"endPort": 90})), [format!("{port}.port")]);
+        assert_eq!(at(json!({"endPort": 90})), [format!("{port}.endPort")]);
         assert_eq!(
             at(json!({"port": 91, "endPort": 90})),
             [format!("{port}.endPort")]

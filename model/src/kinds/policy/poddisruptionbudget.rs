@@ -8,7 +8,7 @@ use crate::meta;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::number;
-use crate::validate::{Form, Forms, metadata, name, not_negative, text};
+use crate::validate::{Form, Forms, metadata, name, not_negative};
 
 pub static ROW: Row = Row {
     short_names: &["pdb"],
@@ -50,8 +50,18 @@ impl Rules for PodDisruptionBudget {
     }
 
     fn forms(&self) -> Forms {
-        const FORMS: Forms = &[("status.conditions", Form::CONDITIONS)];
+        const FORMS: Forms = &[
+            (
+                "spec.unhealthyPodEvictionPolicy",
+                Form::OneOf(&["AlwaysAllow", "IfHealthyBudget"]),
+            ),
+            ("status.conditions", Form::CONDITIONS),
+        ];
         FORMS
+    }
+
+    fn check_name(&self, name: &str) -> Vec<String> {
+        name::path_segment(name)
     }
 
     fn check(&self, object: &Value, errors: &mut Errors) {
@@ -64,15 +74,6 @@ impl Rules for PodDisruptionBudget {
             amount(spec, field, errors);
         }
         metadata::selector(&spec["selector"], "spec.selector", errors);
-        let policy = text(spec, "unhealthyPodEvictionPolicy");
-        let policies = ["AlwaysAllow", "IfHealthyBudget"];
-        if !policy.is_empty() && !policies.contains(&policy) {
-            errors.push(FieldError::not_supported(
-                "spec.unhealthyPodEvictionPolicy",
-                policy,
-                &policies,
-            ));
-        }
     }
 
     fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
@@ -136,8 +137,8 @@ mod tests {
     use super::*;
 
     fn faults(spec: Value) -> Vec<String> {
-        let mut errors = Errors::new();
-        PodDisruptionBudget.check(&json!({"spec": spec}), &mut errors);
+        let budget = json!({"metadata": {"name": "a", "namespace": "b"}, "spec": spec});
+        let errors = crate::validate::create(crate::kinds::POD_DISRUPTION_BUDGET, &budget);
         errors.iter().map(FieldError::to_string).collect()
     }
 

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::defaults::default_text;
+use crate::defaults::default;
 use crate::kinds::row::{Row, grouped};
 use crate::kinds::rules::{Errors, Rules, age};
 use crate::meta::{self, map_mut};
@@ -46,7 +46,7 @@ struct PriorityClass;
 
 impl Rules for PriorityClass {
     fn default(&self, object: &mut Value) {
-        default_text(map_mut(object), "preemptionPolicy", "PreemptLowerPriority");
+        default(map_mut(object), "preemptionPolicy", "PreemptLowerPriority");
     }
 
     fn check(&self, object: &Value, errors: &mut Errors) {

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::defaults::{child, default, default_text};
+use crate::defaults::{child, default};
 use crate::kinds::row::{Row, grouped};
 use crate::kinds::rules::{Errors, Rules, age};
 use crate::meta;
@@ -45,7 +45,7 @@ impl Rules for CsiDriver {
         ] {
             default(spec, field, false);
         }
-        default_text(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
+        default(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
         if spec
             .get("volumeLifecycleModes")
             .and_then(Value::as_array)

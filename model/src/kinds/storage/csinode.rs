@@ -64,6 +64,21 @@ impl Rules for CsiNode {
         }
     }
 
+    /// A driver that calls its node otherwise is taken out first. How many volumes it can have may change.
+    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        for driver in items(&new["spec"]["drivers"]) {
+            let differs = |before: &Value| {
+                before["nodeID"] != driver["nodeID"]
+                    || items(&before["topologyKeys"]) != items(&driver["topologyKeys"])
+            };
+            let mut known = items(&old["spec"]["drivers"]).iter();
+            if known.any(|before| before["name"] == driver["name"] && differs(before)) {
+                let detail = "field is immutable";
+                errors.push(FieldError::invalid("spec.drivers", driver.clone(), detail));
+            }
+        }
+    }
+
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,

@@ -29,13 +29,14 @@ impl Rules for CsiStorageCapacity {
         for fault in name::subdomain(class) {
             errors.push(FieldError::invalid("storageClassName", class, fault));
         }
-        for field in ["capacity", "maximumVolumeSize"] {
-            let size = object[field].as_str();
-            let size = size.and_then(|size| Quantity::parse(size).ok());
-            if size.is_some_and(|size| size.is_negative()) {
-                let detail = "must be greater than or equal to 0";
-                errors.push(FieldError::invalid(field, object[field].clone(), detail));
-            }
+        let size = Quantity::parse(text(object, "capacity"));
+        if size.is_ok_and(|size| size.is_negative()) {
+            let detail = "must be greater than or equal to 0";
+            errors.push(FieldError::invalid(
+                "capacity",
+                object["capacity"].clone(),
+                detail,
+            ));
         }
         if !object["nodeTopology"].is_null() {
             metadata::selector(&object["nodeTopology"], "nodeTopology", errors);

@@ -85,7 +85,7 @@ impl Rules for StorageClass {
             errors.push(FieldError::invalid("parameters", "", detail));
         }
         let policy = text(object, "reclaimPolicy");
-        if !POLICIES.contains(&policy) {
+        if !policy.is_empty() && !POLICIES.contains(&policy) {
             let error = FieldError::not_supported("reclaimPolicy", policy, &POLICIES);
             errors.push(error);
         }
@@ -95,6 +95,9 @@ impl Rules for StorageClass {
         }
         for (index, term) in items(&object["allowedTopologies"]).iter().enumerate() {
             let path = format!("allowedTopologies[{index}].matchLabelExpressions");
+            if items(&term["matchLabelExpressions"]).is_empty() {
+                errors.push(FieldError::required(path.clone(), ""));
+            }
             for (index, expression) in items(&term["matchLabelExpressions"]).iter().enumerate() {
                 let path = format!("{path}[{index}]");
                 for fault in name::qualified(text(expression, "key")) {

@@ -95,11 +95,8 @@ fn resources(list: &Value, path: &str, errors: &mut Errors) {
 /// `matchConstraints` of a policy, or `matchResources` of a binding.
 pub(super) fn match_resources(resources: &Value, path: &str, errors: &mut Errors) {
     known(resources, path, "matchPolicy", &MATCH_POLICIES, errors);
-    for (field, called) in [
-        ("namespaceSelector", "namespaceSelector"),
-        ("objectSelector", "labelSelector"),
-    ] {
-        metadata::selector(&resources[field], &format!("{path}.{called}"), errors);
+    for field in ["namespaceSelector", "objectSelector"] {
+        metadata::selector(&resources[field], &format!("{path}.{field}"), errors);
     }
     for field in ["resourceRules", "excludeResourceRules"] {
         for (index, rule) in items(&resources[field]).iter().enumerate() {

@@ -99,6 +99,9 @@ impl Access {
 
 /// Asks the API whose token it is, and what he may do.
 async fn decide(agent: &Agent, token: &str, parts: &[&str]) -> Result<Decision, Error> {
+    if token.is_empty() {
+        return Ok(Decision::Unknown);
+    }
     let review = json!({
         "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token},
     });

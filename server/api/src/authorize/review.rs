@@ -32,22 +32,23 @@ pub(crate) async fn answer(
         answer["metadata"]["creationTimestamp"] = meta::timestamp(caller.api.now()).into();
         answer["status"] = json!({ "userInfo": user_info(caller.identity) });
     } else if *kind == *kinds::SELF_SUBJECT_ACCESS_REVIEW {
+        judge(kind, &review)?;
         answer["status"] = decide(caller, kind, caller.identity, &spec)?;
         answer["spec"] = spec;
     } else if *kind == *kinds::TOKEN_REVIEW {
+        if let Some(error) = validate::create(kind, &review).pop() {
+            return Err(Status::bad_request(error.detail));
+        }
         answer["status"] = token(caller, &spec).await?;
         answer["spec"] = spec;
     } else if *kind == *kinds::SUBJECT_ACCESS_REVIEW || *kind == *kinds::LOCAL_SUBJECT_ACCESS_REVIEW
     {
         if *kind == *kinds::LOCAL_SUBJECT_ACCESS_REVIEW {
             place(target, &mut review)?;
-            let errors = validate::create(kind, &review);
-            if !errors.is_empty() {
-                return Err(Status::invalid(kind, "", errors));
-            }
             answer["metadata"]["namespace"] = target.namespace().into();
         }
-        let identity = subject(kind, &spec)?;
+        judge(kind, &review)?;
+        let identity = subject(&spec);
         answer["status"] = decide(caller, kind, &identity, &spec)?;
         answer["spec"] = spec;
     } else if *kind == *kinds::SELF_SUBJECT_RULES_REVIEW {
@@ -65,6 +66,14 @@ pub(crate) async fn answer(
         return Err(Status::method_not_allowed_here());
     }
     Ok(answer)
+}
+
+fn judge(kind: &Kind, review: &Value) -> Result<(), Status> {
+    let errors = validate::create(kind, review);
+    match errors.is_empty() {
+        true => Ok(()),
+        false => Err(Status::invalid(kind, "", errors)),
+    }
 }
 
 /// Whose token it is, if it is good for this server or for one of the audiences that are asked about.
@@ -120,7 +129,7 @@ pub(crate) fn user_info(identity: &Identity) -> Value {
     info
 }
 
-fn subject(kind: &Kind, spec: &Value) -> Result<Identity, Status> {
+fn subject(spec: &Value) -> Identity {
     let user = spec.get("user").and_then(Value::as_str).unwrap_or("");
     let groups: Vec<String> = spec
         .get("groups")
@@ -129,20 +138,12 @@ fn subject(kind: &Kind, spec: &Value) -> Result<Identity, Status> {
         .flatten()
         .filter_map(|group| group.as_str().map(str::to_owned))
         .collect();
-    if user.is_empty() && groups.is_empty() {
-        let error = FieldError::invalid(
-            "spec.user",
-            "",
-            "at least one of user or group must be specified",
-        );
-        return Err(Status::invalid(kind, "", vec![error]));
-    }
     // Exactly what was asked about: no group is added.
-    Ok(Identity {
+    Identity {
         user: user.to_owned(),
         groups,
         ..Identity::anonymous()
-    })
+    }
 }
 
 fn decide(

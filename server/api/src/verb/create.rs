@@ -78,6 +78,10 @@ pub(crate) async fn create_checked(
         draw_name(&mut object);
     }
     let uid = uuid::Uuid::new_v4().to_string();
+    // The one kind that Kubernetes names where its maker does not.
+    if target.kind == *trireme_model::kinds::LIMIT_RANGE && meta::name(&object).is_empty() {
+        meta::set_name(&mut object, &uid);
+    }
     let store = &caller.api.store;
     let mut attempts = Attempts::begin(caller.api).await?;
     loop {

@@ -229,6 +229,35 @@ async fn a_strict_apply_is_refused_in_words_of_its_own() {
 }
 
 #[tokio::test]
+async fn unknown_fields_are_applied_to_no_custom_resource() {
+    let cluster = with_tabs().await;
+    let headers = [("content-type", "application/apply-patch+yaml")];
+    for mode in ["Ignore", "Warn"] {
+        let path = format!("{TABS}/a?fieldManager=me&fieldValidation={mode}");
+        let answer = cluster.send(Some(admin()), "PATCH", &path, &headers, "other: 1");
+        let why = ".other: field not declared in schema";
+        answer.await.refused(400, "BadRequest", why);
+    }
+}
+
+#[tokio::test]
+async fn reviews_are_judged_as_objects_are() {
+    let cluster = Cluster::start().await;
+    let tokens = "/apis/authentication.k8s.io/v1/tokenreviews";
+    let answer = cluster.call("POST", tokens, json!({"spec": {}})).await;
+    answer.refused(400, "BadRequest", "token is required");
+    let strict = format!("{tokens}?fieldValidation=Strict");
+    let odd = json!({"spec": {"token": "a", "other": 1}});
+    cluster.call("POST", tokens, odd.clone()).await.ok();
+    let answer = cluster.call("POST", &strict, odd).await;
+    answer.refused(400, "BadRequest", "spec.other");
+    let access = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
+    let asked = json!({"spec": {"resourceAttributes": {"labelSelector": {}}}});
+    let answer = cluster.call("POST", access, asked).await;
+    answer.refused(422, "Invalid", "requirements or rawSelector is required");
+}
+
+#[tokio::test]
 async fn kinds_have_their_own_small_ways() {
     let cluster = Cluster::start().await;
     cluster.call("POST", PODS, pod("a")).await.ok();

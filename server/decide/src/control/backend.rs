@@ -8,6 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trireme_model::kinds::{self, Kind};
+use trireme_model::validate::name::qualified;
 
 use crate::key::ObjectKey;
 use crate::labels::{Labels, map_selects};
@@ -91,6 +92,11 @@ pub(super) fn is_of(address: &IpAddr, family: &str) -> bool {
     address.is_ipv4() == (family == "IPv4")
 }
 
+/// An `appProtocol` to hand on. One that an older release stored may be no name, and would have the whole list refused.
+pub(super) fn protocol_name(given: Option<&String>) -> Option<String> {
+    given.filter(|it| qualified(it).is_empty()).cloned()
+}
+
 /// The hostname a pod is known by under the Service's own name, if it asked for one.
 pub(super) fn hostname(pod: &Pod, service: &Service) -> Option<String> {
     let spec = pod.spec.as_ref()?;
@@ -159,7 +165,7 @@ fn ports(pod: &Pod, service: &Service) -> Vec<Port> {
                 name: port.name.clone().unwrap_or_default(),
                 protocol: port.protocol.clone().unwrap_or_else(|| "TCP".to_owned()),
                 number: target(pod, port)?,
-                application_protocol: port.app_protocol.clone(),
+                application_protocol: protocol_name(port.app_protocol.as_ref()),
             })
         })
         .collect()

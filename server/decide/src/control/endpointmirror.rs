@@ -196,8 +196,8 @@ fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
             ready: Some(ready),
             ..EndpointConditions::default()
         }),
-        hostname: address.hostname.clone(),
-        node_name: address.node_name.clone(),
+        hostname: address.hostname.clone().filter(|it| !it.is_empty()),
+        node_name: address.node_name.clone().filter(|it| !it.is_empty()),
         target_ref: address.target_ref.clone(),
         ..Endpoint::default()
     }
@@ -219,7 +219,7 @@ fn slice(
         name: Some(port.name.clone().unwrap_or_default()),
         port: Some(port.port),
         protocol: Some(port.protocol.clone().unwrap_or_else(|| "TCP".to_owned())),
-        app_protocol: port.app_protocol.clone(),
+        app_protocol: super::backend::protocol_name(port.app_protocol.as_ref()),
     });
     EndpointSlice {
         address_type: family.to_owned(),

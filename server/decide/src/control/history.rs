@@ -162,7 +162,8 @@ impl History {
         is_live: impl Fn(&Revision) -> bool,
         plan: &mut Plan,
     ) {
-        let limit = usize::try_from(limit.unwrap_or(10)).unwrap_or(0);
+        // A negative one is none.
+        let limit = usize::try_from(limit.unwrap_or(10)).unwrap_or(usize::MAX);
         let unused: Vec<&Revision> = self.old.iter().filter(|it| !is_live(it)).collect();
         let surplus = unused.len().saturating_sub(limit);
         for stored in unused

@@ -82,6 +82,26 @@ pub(super) async fn write(
         .patch(kind, "", name, "", PatchType::Merge, &object)
         .await;
     match patched {
+        // A driver calls the node otherwise now, and entries do not change: they go, and come anew.
+        Err(error) if error.is_invalid() => {
+            let stored = client.get(kind, "", name).await?;
+            let mut kept = stored["spec"]["drivers"]
+                .as_array()
+                .cloned()
+                .unwrap_or_default();
+            let wanted = entries(said);
+            let is_same = |one: &Value, other: &Value| {
+                ["name", "nodeID", "topologyKeys"]
+                    .iter()
+                    .all(|field| one[field] == other[field])
+            };
+            kept.retain(|entry| wanted.iter().any(|it| is_same(it, entry)));
+            for patch in [&json!({"spec": {"drivers": kept}}), &object] {
+                client
+                    .patch(kind, "", name, "", PatchType::Merge, patch)
+                    .await?;
+            }
+        }
         Err(error) if error.is_not_found() => {
             object["apiVersion"] = "storage.k8s.io/v1".into();
             object["kind"] = "CSINode".into();

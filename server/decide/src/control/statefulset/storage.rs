@@ -15,7 +15,9 @@ use crate::view::{Object, View, in_namespace};
 
 pub(super) fn templates(spec: &StatefulSetSpec) -> impl Iterator<Item = &str> {
     let templates = spec.volume_claim_templates.iter().flatten();
-    templates.map(|it| it.metadata.name.as_deref().unwrap_or_default())
+    let names = templates.map(|it| it.metadata.name.as_deref().unwrap_or_default());
+    let mut seen = std::collections::BTreeSet::new();
+    names.filter(move |name| seen.insert(*name))
 }
 
 pub(super) fn claim_name(template: &str, set: &str, index: i32) -> String {

@@ -1,0 +1,93 @@
+//! What is said of a pod in its status.
+
+use serde_json::Value;
+
+use super::{Errors, Form, Forms, container, form, items, name, text};
+use crate::status::FieldError;
+
+pub const FORMS: Forms = &[
+    ("status.conditions[]", Form::With("type")),
+    ("status.conditions[].type", Form::Name(name::qualified)),
+    ("status.conditions[].observedGeneration", Form::NotNegative),
+    ("status.observedGeneration", Form::NotNegative),
+    ("status.nominatedNodeName", Form::SUBDOMAIN),
+    ("status.podIP", Form::ADDRESS),
+    ("status.podIPs", Form::Set),
+    ("status.podIPs[]", Form::With("ip")),
+    ("status.podIPs[].ip", Form::ADDRESS),
+    ("status.hostIPs", Form::Set),
+    ("status.hostIPs[]", Form::With("ip")),
+    ("status.hostIPs[].ip", Form::ADDRESS),
+    ("status.initContainerStatuses[].user.linux", Form::By(user)),
+    ("status.containerStatuses[].user.linux", Form::By(user)),
+    (
+        "status.ephemeralContainerStatuses[].user.linux",
+        Form::By(user),
+    ),
+    ("status.resourceClaimStatuses", Form::Keyed("name")),
+];
+
+fn user(user: &Value, path: &str, errors: &mut Errors) {
+    let ids = ["uid", "gid", "supplementalGroups[]"].map(|way| (way, Form::NotNegative));
+    form::check(&ids, user, path, errors);
+}
+
+/// Which claims were made for the entries of the specification.
+fn claims(pod: &Value, errors: &mut Errors) {
+    let entries = items(&pod["spec"]["resourceClaims"]);
+    for (index, made) in items(&pod["status"]["resourceClaimStatuses"])
+        .iter()
+        .enumerate()
+    {
+        // Kubernetes names this field for both.
+        let path = format!("status.resourceClaimStatuses[{index}].name");
+        if !made["resourceClaimName"].is_null() {
+            Form::FILLED_SUBDOMAIN.check(&made["resourceClaimName"], &path, errors);
+        }
+        if entries.iter().all(|entry| entry["name"] != made["name"]) {
+            let detail = "must match the name of an entry in `spec.resourceClaims`";
+            errors.push(FieldError::invalid(path, text(made, "name"), detail));
+        }
+    }
+}
+
+/// Changes of a pod's status: a container that has ended for good stays ended.
+pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
+    let first = &new["status"]["hostIPs"][0];
+    if !first.is_null() && text(first, "ip") != text(&new["status"], "hostIP") {
+        let (field, detail) = ("status.hostIPs[0].ip", "must be equal to `hostIP`");
+        errors.push(FieldError::invalid(field, text(first, "ip"), detail));
+    }
+    claims(new, errors);
+    let before = &old["status"]["qosClass"];
+    if !before.is_null() && new["status"]["qosClass"] != *before {
+        let after = new["status"]["qosClass"].clone();
+        errors.push(FieldError::invalid(
+            "status.qosClass",
+            after,
+            "field is immutable",
+        ));
+    }
+    for (index, after) in items(&new["status"]["containerStatuses"])
+        .iter()
+        .enumerate()
+    {
+        let ended = items(&old["status"]["containerStatuses"])
+            .iter()
+            .find(|before| before["name"] == after["name"])
+            .map(|before| &before["state"]["terminated"])
+            .filter(|terminated| !terminated.is_null());
+        let Some(terminated) = ended else { continue };
+        let code = terminated["exitCode"].as_i64().unwrap_or(0);
+        if !after["state"]["terminated"].is_null()
+            || container::may_restart(&old["spec"], text(after, "name"), code)
+        {
+            continue;
+        }
+        let path = format!("status.containerStatuses[{index}].state");
+        errors.push(FieldError::forbidden(
+            path,
+            "may not be transitioned to non-terminated state",
+        ));
+    }
+}
