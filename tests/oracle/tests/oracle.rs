@@ -22,6 +22,8 @@ const AT_ONCE: usize = 12;
 const CASE_LIMIT: Duration = Duration::from_secs(90);
 /// Fewer would not be the oracle.
 const LEAST_CASES: usize = 120;
+/// Of those that judge tokens and access.
+const LEAST_VERDICTS: usize = 150;
 
 struct Outcome {
     group: &'static str,
@@ -72,6 +74,11 @@ fn our_proxy_does_what_envoy_does() -> Result<()> {
     let wanted = std::env::var("TRIREME_ORACLE_CASES").unwrap_or_default();
     let mut cases = oracle::cases::all();
     ensure!(cases.len() >= LEAST_CASES, "only {} cases", cases.len());
+    let verdicts = cases
+        .iter()
+        .filter(|case| ["tokens", "access"].contains(&case.group));
+    let verdicts = verdicts.count();
+    ensure!(verdicts >= LEAST_VERDICTS, "only {verdicts} verdicts");
     cases.retain(|case| full_name(case.group, &case.name).contains(&wanted));
     let sides: &[&'static str] = if alone {
         &["envoy"]
