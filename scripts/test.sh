@@ -51,7 +51,7 @@ also=()
 [ "$mode" != long ] || also=(long)
 part 'set-up' scripts/setup.sh build run test "${also[@]}"
 scripts/checkout.sh
-begin peers scripts/peers.sh
+begin peers scripts/peers.sh "$mode"
 part 'format' cargo fmt --all --check
 part 'clippy' cargo clippy --locked --release --workspace --all-targets -- -D warnings
 part 'purity' cargo run --locked --release --quiet --package xtask -- tidy
