@@ -49,10 +49,10 @@ pub fn request_head(bytes: &[u8]) {
         &Bytes::copy_from_slice(&bytes[..length]),
         &Limits::default(),
     ) {
-        let lengths = head.headers.get_all("content-length").iter().count();
-        let codings = head.headers.get_all("transfer-encoding").iter().count();
+        let lengths = head.headers.get_all("content-length").count();
+        let codings = head.headers.get_all("transfer-encoding").count();
         assert!(lengths + codings <= 1);
-        assert!(head.old || head.headers.get_all("host").iter().count() == 1);
+        assert!(head.old || head.headers.get_all("host").count() == 1);
     }
 }
 

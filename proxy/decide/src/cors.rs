@@ -7,10 +7,11 @@ use http::header::{
     ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE,
     ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, ORIGIN,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use http::{HeaderName, HeaderValue, Method};
 
 use crate::config::{CorsPolicy, StringMatch};
 use crate::head::RequestHead;
+use crate::headers::Headers;
 use crate::route::matches_string;
 
 const REQUEST_PRIVATE_NETWORK: &str = "access-control-request-private-network";
@@ -31,7 +32,7 @@ pub(crate) enum Verdict {
     /// It goes on; its response may get headers.
     Continue(Option<Grant>),
     /// It is a preflight, answered with 200 and these headers; the response gets the grant's too.
-    Preflight(HeaderMap, Option<Grant>),
+    Preflight(Headers, Option<Grant>),
 }
 
 /// Decides about a request. `policies` has the most specific first; `draw` is the request's
@@ -79,7 +80,7 @@ pub(crate) fn decide(policies: &[&Arc<CorsPolicy>], head: &RequestHead, draw: u6
     if !allowed && forwards {
         return Verdict::Continue(grant);
     }
-    let mut headers = HeaderMap::new();
+    let mut headers = Headers::new();
     if allowed {
         headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
     }
@@ -115,7 +116,7 @@ pub(crate) fn decide(policies: &[&Arc<CorsPolicy>], head: &RequestHead, draw: u6
 }
 
 /// Adds what the origin gets to a response.
-pub(crate) fn grant(grant: &Grant, headers: &mut HeaderMap) {
+pub(crate) fn grant(grant: &Grant, headers: &mut Headers) {
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, grant.origin.clone());
     if grant.credentials {
         headers.insert(
@@ -139,7 +140,7 @@ fn allows(policy: &CorsPolicy, origin: &HeaderValue) -> bool {
 }
 
 /// Inserts a value; `*` stands for what was asked.
-fn insert(headers: &mut HeaderMap, name: HeaderName, value: &str, asked: Option<&HeaderValue>) {
+fn insert(headers: &mut Headers, name: HeaderName, value: &str, asked: Option<&HeaderValue>) {
     let value = match (value, asked) {
         ("*", Some(asked)) => Some(asked.clone()),
         (value, _) => HeaderValue::from_str(value).ok(),

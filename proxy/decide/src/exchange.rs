@@ -36,7 +36,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderValue};
+use http::HeaderValue;
 
 pub use connection::{Connection, Context, PeerCertificate, Protocol};
 pub use effect::{
@@ -50,6 +50,7 @@ use crate::cors::Grant;
 use crate::fault::ActiveFault;
 use crate::flags::Flags;
 use crate::head::RequestHead;
+use crate::headers::Headers;
 use crate::metadata::Metadata;
 use crate::ratelimit::Standing;
 use crate::retry::Retries;
@@ -151,7 +152,7 @@ pub struct Exchange {
     answered_here: bool,
     cors: Option<Grant>,
     standing: Option<Standing>,
-    limit_headers: Option<Box<HeaderMap>>,
+    limit_headers: Option<Box<Headers>>,
     fault: Option<ActiveFault>,
     metadata: Metadata,
     /// What authorizers want in the response.

@@ -76,7 +76,6 @@ fn header_hash(
         _ => head
             .headers
             .get_all(name)
-            .iter()
             .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
             .collect(),
     };
@@ -99,7 +98,6 @@ fn header_hash(
 fn cookie<'a>(head: &'a RequestHead, name: &str) -> Option<&'a str> {
     head.headers
         .get_all(http::header::COOKIE)
-        .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(';'))
         .find_map(|pair| {

@@ -3,7 +3,9 @@
 use std::borrow::Cow;
 
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use http::{HeaderName, HeaderValue, Method};
+
+use crate::headers::Headers;
 
 /// A request without its body. The driver takes `host` out of the headers into `authority`, so
 /// that there is one place for it.
@@ -18,7 +20,7 @@ pub struct RequestHead {
     /// The path and query.
     pub path: PathAndQuery,
     /// The other headers.
-    pub headers: HeaderMap,
+    pub headers: Headers,
 }
 
 impl RequestHead {
@@ -31,7 +33,7 @@ impl RequestHead {
             https: false,
             authority: HeaderValue::from_str(authority).ok()?,
             path: PathAndQuery::try_from(path).ok()?,
-            headers: HeaderMap::new(),
+            headers: Headers::new(),
         })
     }
 
@@ -94,27 +96,16 @@ pub(crate) fn is_grpc_type(value: &[u8]) -> bool {
     value.starts_with(GRPC) && (value.len() == GRPC.len() || value[GRPC.len()] == b'+')
 }
 
-/// Headers up to which looking at each is faster than hashing a name.
-const FEW_HEADERS: usize = 24;
-
 /// Every value of a header.
 pub(crate) fn values<'a>(
-    headers: &'a HeaderMap,
+    headers: &'a Headers,
     key: &HeaderName,
 ) -> impl Iterator<Item = Cow<'a, str>> {
-    let few = headers.len() <= FEW_HEADERS;
-    let scanned = few.then(|| headers.iter().filter(move |(name, _)| *name == key));
-    let found = (!few).then(|| headers.get_all(key).iter());
-    scanned
-        .into_iter()
-        .flatten()
-        .map(|(_, value)| value)
-        .chain(found.into_iter().flatten())
-        .map(text)
+    headers.get_all(key).map(text)
 }
 
 /// Every value of a header joined by commas.
-pub(crate) fn joined<'a>(headers: &'a HeaderMap, key: &HeaderName) -> Option<Cow<'a, str>> {
+pub(crate) fn joined<'a>(headers: &'a Headers, key: &HeaderName) -> Option<Cow<'a, str>> {
     join(values(headers, key))
 }
 

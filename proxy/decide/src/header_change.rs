@@ -1,10 +1,11 @@
 //! Applying additions and removals of headers.
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderName, HeaderValue};
 
 use crate::config::{AppendAction, HeaderAddition, HeaderChanges};
 use crate::format::StreamFacts;
 use crate::head::RequestHead;
+use crate::headers::Headers;
 use crate::rewrite::{set_authority, set_path};
 
 /// Applies one level's changes to a request: removals, then overwritings, then additions. Every
@@ -58,7 +59,7 @@ pub(crate) fn change_request(
 /// Applies one level's changes to a response.
 pub(crate) fn change_response(
     changes: &HeaderChanges,
-    headers: &mut HeaderMap,
+    headers: &mut Headers,
     facts: &StreamFacts<'_>,
 ) {
     for name in &changes.response_remove {
@@ -70,7 +71,7 @@ pub(crate) fn change_response(
 /// Adds headers to a response.
 pub(crate) fn add_to_response(
     additions: &[HeaderAddition],
-    headers: &mut HeaderMap,
+    headers: &mut Headers,
     facts: &StreamFacts<'_>,
 ) {
     if additions.is_empty() {
@@ -124,7 +125,7 @@ fn value(addition: &HeaderAddition, exists: bool, facts: &StreamFacts<'_>) -> Op
     (!value.is_empty() || addition.keep_empty_value).then_some(value)
 }
 
-fn put(headers: &mut HeaderMap, key: &HeaderName, value: &str, overwrite: bool) {
+fn put(headers: &mut Headers, key: &HeaderName, value: &str, overwrite: bool) {
     // A value that no header may have is left out rather than sent in part.
     let Ok(value) = HeaderValue::from_str(value) else {
         return;

@@ -47,6 +47,7 @@ pub mod format;
 mod hash;
 pub mod head;
 mod header_change;
+pub mod headers;
 pub mod metadata;
 mod names;
 pub mod outlier;

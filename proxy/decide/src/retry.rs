@@ -6,12 +6,13 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderName};
+use http::HeaderName;
 use rand_core::RngCore;
 
 use crate::breaker::{Breaker, Resource, Token};
 use crate::config::{Priority, ResetHeaderFormat, RetryOn, RetryPolicy};
 use crate::head::RequestHead;
+use crate::headers::Headers;
 use crate::route::{matches_any, matches_header, matches_values};
 use crate::text::parse_number;
 use crate::upstream::{ClusterStats, Host};
@@ -160,7 +161,7 @@ impl Retries {
     pub fn on_head(
         &mut self,
         status: u16,
-        headers: &HeaderMap,
+        headers: &Headers,
         unix_nanos: u64,
         limits: Limits<'_>,
         rng: &mut dyn RngCore,
@@ -227,7 +228,7 @@ impl Retries {
         Decision::After(Duration::from_millis(rng.next_u64() % bound))
     }
 
-    fn wants_head(&self, status: u16, headers: &HeaderMap) -> bool {
+    fn wants_head(&self, status: u16, headers: &Headers) -> bool {
         if headers.contains_key(&RATE_LIMITED) {
             return self.on.contains(RetryOn::ENVOY_RATELIMITED);
         }
@@ -265,7 +266,7 @@ impl Retries {
     }
 
     /// How long the answer asks to wait; none where it does not, or for too long.
-    fn asked_back_off(&self, headers: &HeaderMap, unix_nanos: u64) -> Option<Duration> {
+    fn asked_back_off(&self, headers: &Headers, unix_nanos: u64) -> Option<Duration> {
         let limited = self.policy.rate_limited_back_off.as_ref()?;
         limited.reset_headers.iter().find_map(|reset| {
             let number = parse_number(headers.get(&reset.name)?.to_str().ok()?)?;

@@ -1,12 +1,13 @@
 //! Rewriting of authorities and paths, and redirects.
 
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderName, HeaderValue};
 
 use crate::config::{
     HostRewrite, PathMatch, PathRewrite, Redirect, RegexRewrite, Route, RouteForward,
 };
 use crate::head::RequestHead;
+use crate::headers::Headers;
 use crate::route::Place;
 
 /// The path before it was rewritten.
@@ -68,7 +69,7 @@ pub(crate) fn replace_authority(
 }
 
 /// Appends to `x-forwarded-host` what is not its last already.
-fn append_forwarded(headers: &mut HeaderMap, host: &HeaderValue) {
+fn append_forwarded(headers: &mut Headers, host: &HeaderValue) {
     let known = headers
         .get(&FORWARDED_HOST)
         .and_then(|value| value.to_str().ok());

@@ -3,10 +3,11 @@
 //! The first proxy decides whether a trace is kept, and all after it follow. Applications pass on the headers of one
 //! family or the other, so both are read and both are written; of two that disagree, W3C's counts.
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderName, HeaderValue};
 use rand_core::RngCore;
 
 use crate::config::Tracing;
+use crate::headers::Headers;
 
 static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 static B3: HeaderName = HeaderName::from_static("b3");
@@ -37,7 +38,7 @@ struct Told {
 }
 
 /// Begins a span, and makes it the parent of what comes after it. None where the trace is not kept.
-pub fn begin(tracing: &Tracing, headers: &mut HeaderMap, rng: &mut dyn RngCore) -> Option<SpanIds> {
+pub fn begin(tracing: &Tracing, headers: &mut Headers, rng: &mut dyn RngCore) -> Option<SpanIds> {
     let told = w3c(headers).unwrap_or_else(|| b3(headers));
     if told.sampled == Some(false) {
         return None;
@@ -75,14 +76,14 @@ pub fn begin(tracing: &Tracing, headers: &mut HeaderMap, rng: &mut dyn RngCore) 
     })
 }
 
-fn is_chosen(tracing: &Tracing, headers: &HeaderMap, rng: &mut dyn RngCore) -> bool {
+fn is_chosen(tracing: &Tracing, headers: &Headers, rng: &mut dyn RngCore) -> bool {
     let wanted = tracing.sampling.covers(rng.next_u64())
         || headers.contains_key(&FORCE_TRACE)
         || (headers.contains_key(&CLIENT_TRACE) && tracing.client_sampling.covers(rng.next_u64()));
     wanted && tracing.overall_sampling.covers(rng.next_u64())
 }
 
-fn set(headers: &mut HeaderMap, name: &HeaderName, value: String) {
+fn set(headers: &mut Headers, name: &HeaderName, value: String) {
     if let Ok(value) = HeaderValue::try_from(value) {
         headers.insert(name, value);
     }
@@ -98,7 +99,7 @@ fn ids(trace: u128, span: &str) -> Option<(u128, u64)> {
     (trace != 0 && span != 0).then_some((trace, span))
 }
 
-fn w3c(headers: &HeaderMap) -> Option<Told> {
+fn w3c(headers: &Headers) -> Option<Told> {
     let mut parts = headers.get(&TRACEPARENT)?.to_str().ok()?.split('-');
     let version = hex(parts.next()?, 2)?;
     let ids = ids(hex(parts.next()?, 32)?, parts.next()?)?;
@@ -111,7 +112,7 @@ fn w3c(headers: &HeaderMap) -> Option<Told> {
     })
 }
 
-fn b3(headers: &HeaderMap) -> Told {
+fn b3(headers: &Headers) -> Told {
     let text = |name: &HeaderName| headers.get(name)?.to_str().ok();
     let (trace, span, sampled) = match text(&B3) {
         Some(alone) if alone.len() == 1 => (None, None, Some(alone)),

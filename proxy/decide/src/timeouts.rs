@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderName, HeaderValue};
 
 use crate::config::{DEFAULT_TIMEOUT, HttpConnectionManager, RetryPolicy, RouteForward};
 use crate::head::RequestHead;
+use crate::headers::Headers;
 use crate::text::parse_number;
 
 const TIMEOUT: HeaderName = HeaderName::from_static("x-envoy-upstream-rq-timeout-ms");
@@ -38,7 +39,7 @@ fn limited(duration: Duration) -> Option<Duration> {
     (millis > 0).then(|| Duration::from_millis(millis))
 }
 
-fn take_millis(headers: &mut HeaderMap, name: &HeaderName) -> Option<Option<Duration>> {
+fn take_millis(headers: &mut Headers, name: &HeaderName) -> Option<Option<Duration>> {
     let value = headers.remove(name)?;
     let millis = value.to_str().ok().and_then(parse_number)?;
     Some(limited(Duration::from_millis(millis)))
@@ -85,7 +86,7 @@ impl Timeouts {
     }
 
     /// What the request's headers ask for.
-    fn asked(&mut self, respect_expected: bool, headers: &mut HeaderMap) {
+    fn asked(&mut self, respect_expected: bool, headers: &mut Headers) {
         let expected = respect_expected
             .then(|| headers.get(&EXPECTED_TIMEOUT))
             .flatten()
@@ -117,7 +118,7 @@ impl Timeouts {
         elapsed: Duration,
         envoy_headers: bool,
         grpc: bool,
-        headers: &mut HeaderMap,
+        headers: &mut Headers,
     ) {
         let Some(mut expected) = self.per_try.or(self.global) else {
             return;

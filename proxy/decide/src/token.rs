@@ -219,7 +219,7 @@ fn find(place: &TokenPlace, head: &RequestHead) -> Option<String> {
                     .into_owned(),
             )
         }
-        TokenPlace::Cookie(name) => head.headers.get_all(COOKIE).iter().find_map(|line| {
+        TokenPlace::Cookie(name) => head.headers.get_all(COOKIE).find_map(|line| {
             let line = String::from_utf8_lossy(line.as_bytes());
             let mut cookies = line
                 .split(';')

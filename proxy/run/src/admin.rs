@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use http::header::{CONTENT_TYPE, HeaderValue};
-use http::{Method, Request, Response, StatusCode};
+use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use crate::body::Body;
+use crate::body::{Body, Response};
 use crate::drain::Drain;
-use crate::h1::server::{self, Reply};
+use crate::h1::server::{self, Reply, Request};
 use crate::h1::{Transport, head};
 use crate::identity::{self, Identity};
 use crate::net::{ListenOptions, Listener, Net};
@@ -84,7 +84,7 @@ async fn accept(listener: Box<dyn Listener>, scope: Scope, control: Control) {
                 let stranger = scope == Scope::Agent && !accepted.peer.ip().is_loopback();
                 tokio::task::spawn_local(async move {
                     server::serve(transport, options, |request| {
-                        let reply = if stranger && request.uri().path() == QUIT {
+                        let reply = if stranger && request.uri.path() == QUIT {
                             let why = "Only requests from localhost are allowed\n";
                             plain(StatusCode::FORBIDDEN, why)
                         } else {
@@ -105,11 +105,11 @@ async fn accept(listener: Box<dyn Listener>, scope: Scope, control: Control) {
 
 fn text(status: StatusCode, content_type: &'static str, body: String) -> Reply {
     let mut response = Response::new(Body::text(body));
-    *response.status_mut() = status;
+    response.status = status;
     response
-        .headers_mut()
+        .headers
         .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response.headers_mut().insert(
+    response.headers.insert(
         "cache-control",
         HeaderValue::from_static("no-cache, max-age=0"),
     );
@@ -122,10 +122,10 @@ fn plain(status: StatusCode, body: impl Into<String>) -> Reply {
 
 /// The answer to one question.
 #[must_use]
-pub fn answer(request: &Request<Body>, scope: Scope, control: &Control) -> Reply {
+pub fn answer(request: &Request, scope: Scope, control: &Control) -> Reply {
     let shared = &control.shared;
-    let path = request.uri().path();
-    let query = request.uri().query().unwrap_or_default();
+    let path = request.uri.path();
+    let query = request.uri.query().unwrap_or_default();
     match (scope, path) {
         (Scope::Health | Scope::Agent | Scope::Everything, "/healthz/ready" | "/ready") => {
             if shared.is_ready() {
@@ -165,7 +165,7 @@ pub fn answer(request: &Request<Body>, scope: Scope, control: &Control) -> Reply
             "application/json",
             format!("{:#}\n", info(shared)),
         ),
-        (Scope::Everything, "/drain_listeners" | "/drain") if request.method() == Method::POST => {
+        (Scope::Everything, "/drain_listeners" | "/drain") if request.method == Method::POST => {
             shared.drain();
             control.drain.ask();
             // Envoy's listeners close at once unless they are to be drained gracefully.
@@ -174,7 +174,7 @@ pub fn answer(request: &Request<Body>, scope: Scope, control: &Control) -> Reply
             }
             plain(StatusCode::OK, "OK\n")
         }
-        (Scope::Agent | Scope::Everything, QUIT) if request.method() == Method::POST => {
+        (Scope::Agent | Scope::Everything, QUIT) if request.method == Method::POST => {
             control.quit.cancel();
             plain(StatusCode::OK, "OK\n")
         }

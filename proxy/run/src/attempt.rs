@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::BytesMut;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use http::{HeaderName, HeaderValue, StatusCode};
 use trireme_proxy_decide::config::Scheme;
 use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_decide::headers::Headers;
 use trireme_proxy_decide::retry::Broken;
 use trireme_proxy_decide::upstream::{ClusterState, Lease as Place};
 
@@ -28,7 +29,7 @@ pub struct Received {
     /// Its status.
     pub status: StatusCode,
     /// Its headers.
-    pub headers: HeaderMap,
+    pub headers: Headers,
     /// Its body.
     pub body: Body,
     /// With status 101: the upstream's connection and what was read of it.

@@ -11,11 +11,12 @@ use http::header::{
     AUTHORIZATION, CONNECTION, CONTENT_LENGTH, EXPECT, HOST, LOCATION, TRANSFER_ENCODING, UPGRADE,
     WWW_AUTHENTICATE,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use http::{HeaderName, HeaderValue, StatusCode};
 use trireme_proxy_decide::config::{AppendAction, Authorizer, HttpAuthorizer, StringMatcher};
 use trireme_proxy_decide::exchange::{Authorization, Consent, HeaderEdit, ResponseHead};
 use trireme_proxy_decide::format::StreamFacts;
 use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_decide::headers::Headers;
 use trireme_proxy_decide::route::matches_string;
 use trireme_xds::pb::envoy::config::core::v3 as core;
 use trireme_xds::pb::envoy::service::auth::v3::attribute_context::{HttpRequest, Peer, Request};
@@ -96,7 +97,7 @@ fn is_named(names: &[StringMatcher], name: &str) -> bool {
 }
 
 /// Those of a message's headers that are wanted in another.
-fn chosen(headers: &HeaderMap, wanted: impl Fn(&HeaderName) -> bool) -> HeaderMap {
+fn chosen(headers: &Headers, wanted: impl Fn(&HeaderName) -> bool) -> Headers {
     let kept = headers
         .iter()
         .filter(|(name, _)| !FRAMING.contains(name) && wanted(name));
@@ -127,7 +128,7 @@ fn likeness(
             HeaderValue::from_static(if body.partial { "true" } else { "false" }),
         );
     }
-    headers.extend(own.headers);
+    headers.overwrite(own.headers);
     Ok(RequestHead {
         method: request.method.clone(),
         https: request.https,
@@ -168,7 +169,6 @@ fn of_http(http: &HttpAuthorizer, answered: Answered) -> Result<Authorization, C
     };
     let lists = headers
         .get_all(HEADERS_TO_REMOVE)
-        .iter()
         .filter_map(|it| it.to_str().ok());
     Ok(Authorization::Allowed(Consent {
         request: edits(&http.to_upstream, AppendAction::OverwriteIfExistsOrAdd),

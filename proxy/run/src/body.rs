@@ -4,11 +4,35 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use http::StatusCode;
 use http_body::{Frame, SizeHint};
+use trireme_proxy_decide::headers::Headers;
 
 use crate::h1::{BodyError, client, server};
 use crate::h2;
 use crate::replay::Replay;
+
+/// What a client is answered.
+pub struct Response {
+    /// Its status.
+    pub status: StatusCode,
+    /// Its headers.
+    pub headers: Headers,
+    /// Its body.
+    pub body: Body,
+}
+
+impl Response {
+    /// With status 200 and no headers.
+    #[must_use]
+    pub fn new(body: Body) -> Self {
+        Self {
+            status: StatusCode::OK,
+            headers: Headers::new(),
+            body,
+        }
+    }
+}
 
 /// A body.
 #[derive(Default)]

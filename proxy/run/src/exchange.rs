@@ -9,24 +9,24 @@ use std::task::{Context as Task, Poll};
 
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_LENGTH, DATE, HOST, UPGRADE};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response};
+use http::{HeaderName, HeaderValue, Method};
 use http_body::{Body as _, Frame, SizeHint};
-use tokio::time::Instant;
 use trireme_proxy_decide::config::{Authorizer, HttpProtocol};
 use trireme_proxy_decide::exchange::{
     Attempt as Wanted, Authorization, Context, Effect, Event, Exchange, Mirrored,
     Protocol as Spoken, Reply as Local, ResponseHead,
 };
 use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_decide::headers::Headers;
 use trireme_proxy_decide::retry::Broken;
 use trireme_proxy_decide::upstream::Live;
 
 use crate::attempt::{Attempt, Failure, Progress, Received};
 use crate::authorizer::{self, Shown};
-use crate::body::Body;
+use crate::body::{Body, Response};
 use crate::deadline::Deadline;
 use crate::h1::BodyError;
-use crate::h1::server::Reply;
+use crate::h1::server::{Reply, Request};
 use crate::http::HttpConnection;
 use crate::net::{self, Stream};
 use crate::replay::{Arrival, MAX_RECORDED_BYTES, Recorder};
@@ -72,12 +72,12 @@ pub struct Running {
 fn decide<T>(http: &HttpConnection, then: impl FnOnce(&mut Context<'_>) -> T) -> T {
     let worker = &http.worker;
     let live: Arc<Live> = worker.live();
-    let now = Instant::now();
+    let now = worker.now();
     worker.with_rng(|rng| {
         then(&mut Context {
             live: &live,
-            now: worker.shared.at(now),
-            unix_nanos: worker.shared.unix_nanos(now),
+            now,
+            unix_nanos: worker.shared.unix_nanos_at(now),
             rng,
             service_cluster: &worker.shared.service_cluster,
             faults: &worker.shared.faults,
@@ -87,7 +87,7 @@ fn decide<T>(http: &HttpConnection, then: impl FnOnce(&mut Context<'_>) -> T) ->
 
 /// The head of an HTTP/1.1 request as decisions see it. The authority is taken out of `host`, or out of an absolute
 /// target.
-pub fn head_of(request: http::request::Parts, tls: bool) -> RequestHead {
+pub fn head_of(request: Request, tls: bool) -> (RequestHead, Body) {
     let mut headers = request.headers;
     if headers
         .get(UPGRADE)
@@ -110,13 +110,14 @@ pub fn head_of(request: http::request::Parts, tls: bool) -> RequestHead {
     let path = parts
         .path_and_query
         .unwrap_or_else(|| http::uri::PathAndQuery::from_static("/"));
-    RequestHead {
+    let head = RequestHead {
         method: request.method,
         https: tls,
         authority,
         path,
         headers,
-    }
+    };
+    (head, request.body)
 }
 
 impl Running {
@@ -437,7 +438,7 @@ impl Drop for Running {
 }
 
 /// Adds the date where there is none.
-fn dated(headers: &mut HeaderMap) {
+fn dated(headers: &mut Headers) {
     if !headers.contains_key(DATE) {
         headers.insert(DATE, crate::date::now());
     }
@@ -465,10 +466,11 @@ fn local(mut running: Box<Running>, reply: Local) -> Reply {
     running.on(Event::ResponseEnd);
     running.carry_out();
     running.finish();
-    let mut response = Response::new(body);
-    *response.status_mut() = reply.status;
-    *response.headers_mut() = headers;
-    Reply::from(response)
+    Reply::from(Response {
+        status: reply.status,
+        headers,
+        body,
+    })
 }
 
 fn forwarded(mut running: Box<Running>) -> Reply {
@@ -497,11 +499,12 @@ fn forwarded(mut running: Box<Running>) -> Reply {
             _holds: holds,
         }))
     };
-    let mut response = Response::new(body);
-    *response.status_mut() = status;
-    *response.headers_mut() = headers;
     Reply {
-        response,
+        response: Response {
+            status,
+            headers,
+            body,
+        },
         upgrade: upgrade.map(|(io, early): (Stream, BytesMut)| (io, early)),
         close: false,
     }
@@ -570,7 +573,7 @@ async fn answered(mut running: Box<Running>) -> Reply {
             let mut reply = Reply::from(Response::new(Body::Boxed(Box::pin(BrokenOff))));
             reply
                 .response
-                .headers_mut()
+                .headers
                 .insert(CONTENT_LENGTH, HeaderValue::from_static("1"));
             reply.close = true;
             reply
@@ -643,7 +646,7 @@ impl http_body::Body for Tracked {
                     let now = this.running.http.worker.now();
                     this.running.exchange.touch(now);
                 } else if let Some(trailers) = frame.trailers_ref() {
-                    this.running.on(Event::Trailers(trailers));
+                    this.running.on(Event::Trailers(&trailers.into()));
                 }
                 Poll::Ready(Some(Ok(frame)))
             }

@@ -1,19 +1,20 @@
 //! A client's HTTP connection: which HTTP it speaks, its requests, and what is counted and logged of each.
 
 use std::cell::RefCell;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderValue, Request, StatusCode};
+use http::{HeaderValue, StatusCode};
 use tokio::time::Instant;
 use trireme_proxy_decide::access::Verdict;
 use trireme_proxy_decide::config::{Codec, HttpConnectionManager, TrafficDirection};
 use trireme_proxy_decide::exchange::{Authorization, Connection, Exchange, Protocol as Spoken};
 use trireme_proxy_decide::flags::Flags;
 use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_decide::headers::Headers;
 
-use crate::body::Body;
 use crate::deadline::Deadline;
 use crate::exchange::{PEER_METADATA, handle, head_of};
 use crate::guard;
@@ -22,6 +23,8 @@ use crate::h1::{Transport, head};
 use crate::h2;
 use crate::inspect;
 use crate::listener::Downstream;
+use crate::pace;
+use crate::seldom::Seldom;
 use crate::telemetry::istio::{self, Labels, Peer, Protocol, Reporter, Service};
 use crate::telemetry::stats::{HttpStat, HttpStats};
 use crate::tls;
@@ -110,7 +113,7 @@ impl HttpConnection {
     }
 
     /// The client's workload, as its proxy tells; the header goes no further.
-    pub(crate) fn inbound_peer(&self, headers: &mut HeaderMap) -> Option<Arc<Peer>> {
+    pub(crate) fn inbound_peer(&self, headers: &mut Headers) -> Option<Arc<Peer>> {
         let value = headers.remove(&PEER_METADATA)?;
         if !self.inbound {
             return None;
@@ -152,12 +155,13 @@ impl HttpConnection {
         &self,
         exchange: &Exchange,
         source: Option<Arc<Peer>>,
-        response: &HeaderMap,
+        response: &Headers,
         request_bytes: u64,
         response_bytes: u64,
     ) {
         let worker = &self.worker;
         let outcome = exchange.outcome(worker.now());
+        pace::answered(outcome.duration);
         self.stats.remove(HttpStat::RequestActive);
         self.stats.add(HttpStat::RequestCompleted);
         let code = outcome.status.unwrap_or(0);
@@ -391,9 +395,8 @@ async fn serve_http1(
         },
     };
     let begin = Instant::now();
-    let ended = server::serve(transport, options, |request: Request<Body>| {
-        let (parts, body) = request.into_parts();
-        let head = head_of(parts, http.downstream.tls);
+    let ended = server::serve(transport, options, |request| {
+        let (head, body) = head_of(request, http.downstream.tls);
         handle(http.clone(), head, body)
     })
     .await;
@@ -470,6 +473,7 @@ async fn serve_http2(
         let reply = handle(http.clone(), head, body);
         async move { reply.await.response }
     };
+    let closed = pin!(drain.closed());
     tokio::select! {
         ended = h2::server::serve(transport, serving, handler) => match ended {
             Ok(h2::server::Ended::Closed) => {}
@@ -481,6 +485,6 @@ async fn serve_http2(
                 tracing::trace!(peer = %http.downstream.peer, %error, "HTTP/2");
             }
         },
-        () = drain.closed() => {}
+        () = Seldom::new(closed) => {}
     }
 }

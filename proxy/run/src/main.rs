@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: trireme_proxy::Allocator = trireme_proxy::Allocator;
 
 /// Runs before the first allocation: a heap in huge pages starts with 6 MiB of them, of which we need one.
 extern "C" fn without_huge_pages() {

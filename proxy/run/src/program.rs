@@ -362,7 +362,7 @@ pub fn main(args: impl IntoIterator<Item = String>) -> ExitCode {
 }
 
 pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::LocalRuntime> {
-    Builder::new_current_thread()
+    crate::pace::keep(&mut Builder::new_current_thread())
         .enable_all()
         .build_local(LocalOptions::default())
         .context("starting a worker")

@@ -146,9 +146,15 @@ impl Shared {
     /// Nanoseconds since 1970 at a point in time.
     #[must_use]
     pub fn unix_nanos(&self, instant: Instant) -> u64 {
+        self.unix_nanos_at(self.at(instant))
+    }
+
+    /// The same at a time as decisions see it.
+    #[must_use]
+    pub fn unix_nanos_at(&self, at: Nanos) -> u64 {
         self.start_unix_nanos
             .load(Ordering::Relaxed)
-            .saturating_add(self.at(instant).0)
+            .saturating_add(at.0)
     }
 
     /// Follows a clock that was set: tokens end by it.

@@ -17,6 +17,7 @@ use crate::h1::Transport;
 use crate::listener::Downstream;
 use crate::net::Stream;
 use crate::pool::PoolError;
+use crate::seldom::Seldom;
 use crate::telemetry::istio::{self, Labels, Metrics, Protocol, Reporter};
 use crate::telemetry::stats::{ClusterStat, ClusterStats, TcpStat, TcpStats};
 use crate::tunnel::{self, Side};
@@ -377,9 +378,10 @@ async fn join(
             None => std::future::pending().await,
         }
     };
+    let ended = std::pin::pin!(downstream.served.drain.closed());
     tokio::select! {
         outcome = joined => outcome,
-        () = downstream.served.drain.closed() => tunnel::Outcome::Idle,
+        () = Seldom::new(ended) => tunnel::Outcome::Idle,
         () = most => tunnel::Outcome::Finished,
     }
 }

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::deadline::Deadline;
 use crate::net::Stream;
+use crate::pace;
 
 /// One read takes at most this much, from a worker's buffer.
 const READ_BYTES: usize = 64 * 1024;
@@ -154,6 +155,8 @@ pub async fn join(
     let (mut forth, mut back) = (Flow::Open, Flow::Open);
     let mut deadline = Deadline::new();
     deadline.set(idle_timeout.map(|timeout| Instant::now() + timeout));
+    // When the first side spoke last, until the second does.
+    let mut asked: Option<Instant> = None;
     std::future::poll_fn(|context| {
         let (mut sent, mut received) = (0, 0);
         let going = poll_flow(
@@ -191,7 +194,16 @@ pub async fn join(
             _ => {}
         }
         if sent + received > 0 {
-            deadline.set(idle_timeout.map(|timeout| Instant::now() + timeout));
+            let now = Instant::now();
+            deadline.set(idle_timeout.map(|timeout| now + timeout));
+            if received > 0
+                && let Some(asked) = asked.take()
+            {
+                pace::answered(now - asked);
+            }
+            if sent > 0 {
+                asked = Some(now);
+            }
         }
         deadline.poll(context).map(|()| Outcome::Idle)
     })

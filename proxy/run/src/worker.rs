@@ -122,7 +122,7 @@ pub struct Worker {
     logged: RefCell<Map<&'static str, Instant>>,
     live: RefCell<Arc<Live>>,
     rng: RefCell<ChaCha8Rng>,
-    pools: RefCell<Map<PoolKey, PoolEntry>>,
+    pools: RefCell<HashMap<PoolKey, PoolEntry, NumberHashing>>,
     facts: RefCell<HashMap<usize, ClusterFacts, NumberHashing>>,
     peers: RefCell<Map<Arc<str>, Arc<Peer>>>,
     asked: RefCell<Vec<Arc<Service>>>,

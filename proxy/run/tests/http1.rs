@@ -4,16 +4,16 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use http::{HeaderValue, Request, Response, StatusCode};
+use http::{HeaderValue, StatusCode};
 use http_body_util::BodyExt as _;
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, LocalOptions};
 use trireme_proxy::h1::head::Limits;
-use trireme_proxy::h1::server::{self, Reply};
+use trireme_proxy::h1::server::{self, Reply, Request};
 use trireme_proxy::h1::{Decoder, Step, Transport, head};
-use trireme_proxy::{Body, Drain};
+use trireme_proxy::{Body, Drain, Response};
 
 /// Longer than anything here takes, unless it hangs.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -33,22 +33,23 @@ fn options(drain: Drain) -> server::Options {
 }
 
 /// Answers with the method, the target and the body's length; `/echo` with the body itself.
-async fn handle(request: Request<Body>) -> Reply {
-    let (parts, body) = request.into_parts();
-    if parts.uri.path() == "/echo" {
+async fn handle(request: Request) -> Reply {
+    let Request {
+        method, uri, body, ..
+    } = request;
+    if uri.path() == "/echo" {
         return Reply::from(Response::new(body));
     }
     match body.collect().await {
         Ok(body) => {
             let length = body.to_bytes().len();
             Reply::from(Response::new(Body::text(format!(
-                "{} {} {length}",
-                parts.method, parts.uri
+                "{method} {uri} {length}"
             ))))
         }
         Err(error) => {
             let mut response = Response::new(Body::text(error.to_string()));
-            *response.status_mut() = StatusCode::IM_A_TEAPOT;
+            response.status = StatusCode::IM_A_TEAPOT;
             Reply::from(response)
         }
     }
@@ -379,6 +380,41 @@ fn decode(decoder: Decoder, pieces: &[&[u8]]) -> Result<(Vec<u8>, bool), String>
     Ok((data, decoder.is_done()))
 }
 
+#[test]
+fn a_head_has_only_what_a_value_may_have() {
+    // The parser looks at long values in other ways than at short ones.
+    for (octet, length) in (0..=u8::MAX).flat_map(|it| [(it, 1), (it, 70)]) {
+        let value = [&b"a"[..], &[octet], &b"z".repeat(length)].concat();
+        let end = [&b"\r\nhost: a\r\nx: "[..], &value, b"\r\n\r\n"].concat();
+        let asked = request(&[b"GET / HTTP/1.1", &end[..]].concat());
+        let answer = Bytes::from([b"HTTP/1.1 200 OK", &end[..]].concat());
+        let allowed = HeaderValue::from_bytes(&value).is_ok();
+        assert_eq!(matches!(asked, Ok(Some(_))), allowed, "{octet}");
+        assert_eq!(
+            head::response(&answer, &http::Method::GET).is_ok(),
+            allowed,
+            "{octet}"
+        );
+    }
+}
+
+#[test]
+fn no_spelling_of_connection_takes_the_client_s_address_away() {
+    for named in [
+        &b"x-forwarded-for"[..],
+        b"\xff, X-Forwarded-For",
+        b"a,\tx-forwarded-for ",
+    ] {
+        let bytes = [
+            b"GET / HTTP/1.1\r\nhost: a\r\nconnection: ",
+            named,
+            b"\r\n\r\n",
+        ]
+        .concat();
+        assert!(request(&bytes).is_err(), "{}", named.escape_ascii());
+    }
+}
+
 proptest! {
     #[test]
     fn any_head_gives_an_answer(bytes in proptest::collection::vec(any::<u8>(), 0..2048)) {
@@ -396,7 +432,7 @@ proptest! {
             // What is taken has one meaning only.
             let chunked = head.headers.contains_key("transfer-encoding");
             prop_assert!(!(chunked && head.headers.contains_key("content-length")));
-            prop_assert_eq!(head.headers.get_all("host").iter().count(), 1);
+            prop_assert_eq!(head.headers.get_all("host").count(), 1);
         }
     }
 

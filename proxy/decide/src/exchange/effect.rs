@@ -4,12 +4,13 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use http::{HeaderName, HeaderValue, StatusCode};
 
 use crate::access::Verdict;
 use crate::config::{AppendAction, Authorizer, Origin, Priority, RateLimitFilter};
 use crate::flags::Flags;
 use crate::head::RequestHead;
+use crate::headers::Headers;
 use crate::outlier::Change;
 use crate::ratelimit::Entries;
 use crate::retry::Broken;
@@ -21,7 +22,7 @@ pub struct ResponseHead {
     /// The status.
     pub status: StatusCode,
     /// The headers.
-    pub headers: HeaderMap,
+    pub headers: Headers,
 }
 
 /// What happened.
@@ -47,7 +48,7 @@ pub enum Event<'a> {
         end: bool,
     },
     /// The answer's trailers came; the end follows.
-    Trailers(&'a HeaderMap),
+    Trailers(&'a Headers),
     /// The answer has come in full and was passed on.
     ResponseEnd,
     /// The client went away or reset its stream.
@@ -105,7 +106,7 @@ pub struct Reply {
     /// The status.
     pub status: StatusCode,
     /// The headers, `content-length` included; of gRPC its status too.
-    pub headers: HeaderMap,
+    pub headers: Headers,
     /// The body; not sent in answer to HEAD.
     pub body: Cow<'static, [u8]>,
     /// Why, in flags.
@@ -144,14 +145,14 @@ pub enum RateLimitAnswer {
     /// The request may pass.
     Ok {
         /// Added to the request.
-        request_headers: HeaderMap,
+        request_headers: Headers,
         /// Added to the response.
-        response_headers: HeaderMap,
+        response_headers: Headers,
     },
     /// It may not.
     OverLimit {
         /// Added to the response.
-        response_headers: HeaderMap,
+        response_headers: Headers,
         /// The response's body.
         body: Vec<u8>,
     },

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, PoisonError};
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderName, HeaderValue};
 
 use super::connection::Context;
 use super::effect::{Effect, RateLimitAnswer, RateLimitQuestion};
@@ -12,6 +12,7 @@ use crate::config::{FaultPolicy, HttpFilter, LocalRateLimit, RateLimitFilter};
 use crate::fault::Abort;
 use crate::flags::Flags;
 use crate::header_change::change_request;
+use crate::headers::Headers;
 use crate::time::Nanos;
 use crate::upstream::ClusterStats;
 use crate::{cors, fault, ratelimit};
@@ -408,7 +409,7 @@ impl Exchange {
     }
 }
 
-fn append(headers: &mut HeaderMap, more: &HeaderMap) {
+fn append(headers: &mut Headers, more: &Headers) {
     for (name, value) in more {
         headers.append(name.clone(), value.clone());
     }

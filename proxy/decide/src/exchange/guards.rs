@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::HeaderValue;
 use http::header::WWW_AUTHENTICATE;
-use http::{HeaderMap, HeaderValue};
 
 use super::connection::Context;
 use super::effect::{Authorization, Effect, HeaderEdit};
@@ -14,6 +14,7 @@ use super::{Exchange, Stage, Wait};
 use crate::access::{self, Asking, Verdict};
 use crate::config::{AccessRules, AppendAction, Authorizer, HttpFilter, TokenRules, Trial};
 use crate::flags::Flags;
+use crate::headers::Headers;
 use crate::rewrite;
 use crate::token::{self, Fault};
 
@@ -155,14 +156,14 @@ impl Exchange {
     }
 }
 
-pub(super) fn edit(headers: &mut HeaderMap, edits: &[HeaderEdit]) {
+pub(super) fn edit(headers: &mut Headers, edits: &[HeaderEdit]) {
     for (name, value, action) in edits {
         match (action, headers.contains_key(name)) {
             (AppendAction::AddIfAbsent, true) | (AppendAction::OverwriteIfExists, false) => {}
             (AppendAction::AppendIfExistsOrAdd, _) => {
                 headers.append(name, value.clone());
             }
-            _ => drop(headers.insert(name, value.clone())),
+            _ => headers.insert(name, value.clone()),
         }
     }
 }

@@ -4,12 +4,13 @@
 use std::net::{IpAddr, SocketAddr};
 
 use http::header::{CONNECTION, SERVER, TE, TRANSFER_ENCODING, UPGRADE, VIA};
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderName, HeaderValue};
 use rand_core::RngCore;
 
 use super::connection::{Connection, Protocol};
 use crate::config::{ForwardClientCert, Scheme, ServerHeader, StripPort};
 use crate::head::RequestHead;
+use crate::headers::Headers;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
@@ -50,7 +51,7 @@ const ASKING: [&str; 11] = [
     "re", "max", "up", "exp", "force", "ip", "orig", "hedge", "int", "dec", "down",
 ];
 
-/// Which headers of interest a map has, found in one pass: a lookup of each costs a hash.
+/// Which headers of interest a map has, found in one pass.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Seen {
     /// Headers that end at a hop.
@@ -65,7 +66,7 @@ pub(super) struct Seen {
 }
 
 impl Seen {
-    fn of(headers: &HeaderMap) -> Seen {
+    fn of(headers: &Headers) -> Seen {
         let mut seen = Seen::default();
         for name in headers.keys() {
             if *name == CONNECTION || *name == UPGRADE || *name == TRANSFER_ENCODING {
@@ -122,13 +123,10 @@ pub(super) fn arrive(
     if seen.hop {
         remove_named(headers);
         upgrade = upgrade_of(headers);
-        if upgrade.is_none() {
-            headers.remove(CONNECTION);
-            headers.remove(UPGRADE);
-        }
-        for name in [&KEEP_ALIVE, &PROXY_CONNECTION, &TRANSFER_ENCODING] {
-            headers.remove(name);
-        }
+        let upgrades = upgrade.is_some();
+        headers.remove_all(|name| {
+            ends_here(name) || (!upgrades && (name == CONNECTION || name == UPGRADE))
+        });
     }
     if seen.te {
         keep_trailers_only(headers);
@@ -229,16 +227,12 @@ pub(super) fn arrive(
 }
 
 /// Cleans a response's headers and adds what a proxy adds.
-pub(super) fn leave(connection: &Connection, request: &RequestHead, headers: &mut HeaderMap) {
+pub(super) fn leave(connection: &Connection, request: &RequestHead, headers: &mut Headers) {
     let hcm = &*connection.hcm;
     if Seen::of(headers).hop {
         remove_named(headers);
-        if upgrade_of(&request.headers).is_none() || upgrade_of(headers).is_none() {
-            headers.remove(CONNECTION);
-        }
-        for name in [&TRANSFER_ENCODING, &KEEP_ALIVE, &PROXY_CONNECTION] {
-            headers.remove(name);
-        }
+        let upgrades = upgrade_of(&request.headers).is_some() && upgrade_of(headers).is_some();
+        headers.remove_all(|name| ends_here(name) || (!upgrades && name == CONNECTION));
     }
     let server = match hcm.server_header {
         ServerHeader::Overwrite => true,
@@ -264,13 +258,21 @@ pub(super) fn leave(connection: &Connection, request: &RequestHead, headers: &mu
     append_via(headers, hcm.via.as_deref());
 }
 
+/// Whether a header is for one hop alone, also where the protocol changes.
+fn ends_here(name: &HeaderName) -> bool {
+    name == TRANSFER_ENCODING || name == KEEP_ALIVE || name == PROXY_CONNECTION
+}
+
 /// Removes the headers that `connection` names, which are for this hop alone (RFC 9110 §7.6.1).
-fn remove_named(headers: &mut HeaderMap) {
+fn remove_named(headers: &mut Headers) {
+    if headers.get_all(CONNECTION).all(|it| it == "keep-alive") {
+        return;
+    }
     let Some(named) = crate::head::joined(headers, &CONNECTION) else {
         return;
     };
     let named = named.to_ascii_lowercase();
-    for name in named.split(',').map(str::trim) {
+    for name in named.split(',').map(str::trim_ascii) {
         match name {
             // These are dealt with by what they mean.
             "" | "close" | "connection" | "http2-settings" | "keep-alive" | "te" | "upgrade" => {}
@@ -280,11 +282,10 @@ fn remove_named(headers: &mut HeaderMap) {
 }
 
 /// What the headers want to upgrade to: `connection` names `upgrade`, and that names it.
-fn upgrade_of(headers: &HeaderMap) -> Option<Box<str>> {
+fn upgrade_of(headers: &Headers) -> Option<Box<str>> {
     let wanted = headers.get(UPGRADE)?.to_str().ok()?;
     let named = headers
         .get_all(CONNECTION)
-        .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
         .any(|token| token.trim().eq_ignore_ascii_case("upgrade"));
@@ -292,7 +293,7 @@ fn upgrade_of(headers: &HeaderMap) -> Option<Box<str>> {
 }
 
 /// `te` may only say `trailers` past one hop.
-fn keep_trailers_only(headers: &mut HeaderMap) {
+fn keep_trailers_only(headers: &mut Headers) {
     let Some(value) = headers.get(TE) else { return };
     let trailers = value.to_str().is_ok_and(|value| {
         value
@@ -308,7 +309,7 @@ fn keep_trailers_only(headers: &mut HeaderMap) {
 
 /// The address in `x-forwarded-for` after skipping this many from the end, and whether it is the
 /// only one.
-fn last_forwarded(headers: &HeaderMap, skip: usize) -> Option<(IpAddr, bool)> {
+fn last_forwarded(headers: &Headers, skip: usize) -> Option<(IpAddr, bool)> {
     let name = FORWARDED_FOR;
     let all = crate::head::joined(headers, &name)?;
     let parts: Vec<&str> = all.split(',').map(str::trim).collect();
@@ -316,7 +317,7 @@ fn last_forwarded(headers: &HeaderMap, skip: usize) -> Option<(IpAddr, bool)> {
     Some((text.parse().ok()?, parts.len() == 1 && skip == 0))
 }
 
-fn append_forwarded_for(headers: &mut HeaderMap, connection: &Connection) {
+fn append_forwarded_for(headers: &mut Headers, connection: &Connection) {
     let remote = connection.remote.ip();
     // A client on this machine is known by this machine's address.
     let own = if remote.is_loopback() {
@@ -334,7 +335,7 @@ fn append_forwarded_for(headers: &mut HeaderMap, connection: &Connection) {
     }
 }
 
-fn append_via(headers: &mut HeaderMap, via: Option<&str>) {
+fn append_via(headers: &mut Headers, via: Option<&str>) {
     let Some(via) = via.filter(|via| !via.is_empty()) else {
         return;
     };
@@ -347,7 +348,7 @@ fn append_via(headers: &mut HeaderMap, via: Option<&str>) {
     }
 }
 
-fn client_certificate(connection: &Connection, headers: &mut HeaderMap) {
+fn client_certificate(connection: &Connection, headers: &mut Headers) {
     let own = connection.peer_certificate.as_ref();
     match (connection.hcm.forward_client_cert, own) {
         (ForwardClientCert::AlwaysForwardOnly, _) | (ForwardClientCert::ForwardOnly, Some(_)) => {}
@@ -372,6 +373,9 @@ fn client_certificate(connection: &Connection, headers: &mut HeaderMap) {
 
 fn strip_authority(connection: &Connection, head: &mut RequestHead) {
     let hcm = &*connection.hcm;
+    if matches!(hcm.strip_port, StripPort::Keep) && !hcm.strip_trailing_host_dot {
+        return;
+    }
     let before = head.authority();
     let mut authority = before;
     let bare = crate::route::without_port(authority);
@@ -399,19 +403,16 @@ fn strip_authority(connection: &Connection, head: &mut RequestHead) {
 /// A random UUID, version 4 (RFC 9562).
 fn request_id(rng: &mut dyn RngCore) -> HeaderValue {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    /// Where the digits of each octet begin.
+    const PLACES: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
     let mut random = [0u8; 16];
     rng.fill_bytes(&mut random);
     random[6] = random[6] & 0x0f | 0x40;
     random[8] = random[8] & 0x3f | 0x80;
     let mut text = [b'-'; 36];
-    let mut at = 0;
-    for (index, byte) in random.iter().enumerate() {
-        if matches!(index, 4 | 6 | 8 | 10) {
-            at += 1;
-        }
+    for (at, byte) in PLACES.into_iter().zip(random) {
         text[at] = DIGITS[usize::from(byte >> 4)];
         text[at + 1] = DIGITS[usize::from(byte & 0x0f)];
-        at += 2;
     }
     // Hexadecimal digits and hyphens are a header value.
     HeaderValue::from_bytes(&text).unwrap_or(HeaderValue::from_static("-"))

@@ -3,11 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use http::HeaderMap;
-
 use super::Exchange;
 use crate::flags::Flags;
 use crate::format::StreamFacts;
+use crate::headers::Headers;
 use crate::time::Nanos;
 
 /// What became of a request.
@@ -60,7 +59,7 @@ impl Exchange {
 
     /// What formats need; the driver adds what only it knows (bytes, the upstream's local end).
     #[must_use]
-    pub fn facts<'a>(&'a self, response: Option<&'a HeaderMap>) -> StreamFacts<'a> {
+    pub fn facts<'a>(&'a self, response: Option<&'a Headers>) -> StreamFacts<'a> {
         let connection = &*self.connection;
         let text = |text: &'a str| Some(text).filter(|text| !text.is_empty());
         StreamFacts {

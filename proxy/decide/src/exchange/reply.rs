@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use http::{HeaderName, HeaderValue, StatusCode};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::effect::{Effect, Reply};
@@ -11,6 +11,7 @@ use super::{Exchange, Stage, hop};
 use crate::config::{Direct, HeaderAddition};
 use crate::flags::Flags;
 use crate::header_change::{add_to_response, change_response};
+use crate::headers::Headers;
 use crate::time::Nanos;
 
 pub(super) const OVERLOADED: HeaderName = HeaderName::from_static("x-envoy-overloaded");
@@ -28,7 +29,7 @@ pub(super) struct LocalReply {
     details: Cow<'static, str>,
     flags: Flags,
     late_flags: Flags,
-    headers: HeaderMap,
+    headers: Headers,
     additions: Vec<HeaderAddition>,
     grpc_status: Option<u32>,
     is_attempt: bool,
@@ -50,7 +51,7 @@ impl LocalReply {
             details: details.into(),
             flags: Flags::NONE,
             late_flags: Flags::NONE,
-            headers: HeaderMap::new(),
+            headers: Headers::new(),
             additions: Vec::new(),
             grpc_status: None,
             is_attempt: false,
@@ -98,7 +99,7 @@ impl LocalReply {
         self
     }
 
-    pub fn headers(mut self, headers: HeaderMap) -> LocalReply {
+    pub fn headers(mut self, headers: Headers) -> LocalReply {
         self.headers = headers;
         self
     }
@@ -155,7 +156,7 @@ impl Exchange {
     }
 
     fn build(&mut self, local: LocalReply) -> Reply {
-        let mut headers = HeaderMap::new();
+        let mut headers = Headers::new();
         if !local.is_plain
             && let Some(place) = &self.place
         {
@@ -215,7 +216,7 @@ impl Exchange {
         &self,
         status: &mut u16,
         body: &mut Cow<'static, [u8]>,
-        headers: &mut HeaderMap,
+        headers: &mut Headers,
         flags: Flags,
     ) {
         let fits = |mapper: &&crate::config::LocalReplyMapper| {
@@ -253,7 +254,7 @@ impl Exchange {
     }
 
     /// What filters add to every answer.
-    pub(super) fn encode(&self, headers: &mut HeaderMap) {
+    pub(super) fn encode(&self, headers: &mut Headers) {
         super::guards::edit(headers, &self.response_edits);
         if let Some(grant) = &self.cors {
             crate::cors::grant(grant, headers);
@@ -277,7 +278,7 @@ impl Exchange {
     }
 }
 
-fn grpc_headers(headers: &mut HeaderMap, status: u16, body: &[u8], own: Option<u32>) {
+fn grpc_headers(headers: &mut Headers, status: u16, body: &[u8], own: Option<u32>) {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     let code = own.unwrap_or_else(|| http_to_grpc(status));
     headers.insert(GRPC_STATUS, HeaderValue::from(code));

@@ -10,6 +10,7 @@ use super::effect::{Effect, ResponseHead};
 use super::reply::ATTEMPT_COUNT;
 use super::{Exchange, Stage, hop};
 use crate::header_change::change_response;
+use crate::headers;
 use crate::outlier::Outcome;
 use crate::retry::{Limits, grpc_status, grpc_to_http};
 use crate::upstream::ClusterStats;
@@ -108,12 +109,11 @@ impl Exchange {
             && !self.connection.hcm.router().suppress_envoy_headers
         {
             let millis = u64::try_from(context.now.since(ended).as_millis()).unwrap_or(u64::MAX);
-            head.headers.insert(SERVICE_TIME, HeaderValue::from(millis));
+            head.headers.insert(SERVICE_TIME, headers::number(millis));
         }
         if let Some(place) = &self.place {
-            let facts = self.facts(None);
             for changes in place.header_changes() {
-                change_response(changes, &mut head.headers, &facts);
+                change_response(changes, &mut head.headers, &self.facts(None));
             }
             if place.virtual_host().include_attempt_count_in_response {
                 head.headers

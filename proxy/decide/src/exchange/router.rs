@@ -187,7 +187,7 @@ impl Exchange {
         if place.virtual_host().include_request_attempt_count {
             self.head
                 .headers
-                .insert(ATTEMPT_COUNT, HeaderValue::from(1));
+                .insert(ATTEMPT_COUNT, HeaderValue::from_static("1"));
         }
         let connection = self.connection.clone();
         let mut envoy = self.envoy;

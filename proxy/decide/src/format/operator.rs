@@ -4,11 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::HeaderMap;
-
 use super::{put, strftime};
 use crate::flags::Flags;
 use crate::head::RequestHead;
+use crate::headers::Headers;
 use crate::metadata::Metadata;
 
 /// What is known of a stream when a format is written. A field that is not known yet is none.
@@ -17,9 +16,9 @@ pub struct StreamFacts<'a> {
     /// The request.
     pub request: Option<&'a RequestHead>,
     /// Response headers.
-    pub response: Option<&'a HeaderMap>,
+    pub response: Option<&'a Headers>,
     /// Response trailers.
-    pub trailers: Option<&'a HeaderMap>,
+    pub trailers: Option<&'a Headers>,
     /// The response's status; zero where there was none.
     pub response_code: Option<u16>,
     /// Why the response has that status.
@@ -353,7 +352,7 @@ fn flags(flags: Flags, long: bool, out: &mut String) -> bool {
     true
 }
 
-fn header<'a>(map: Option<&'a HeaderMap>, name: &str, other: Option<&str>) -> Option<&'a str> {
+fn header<'a>(map: Option<&'a Headers>, name: &str, other: Option<&str>) -> Option<&'a str> {
     let map = map?;
     let find = |name: &str| map.get(name).and_then(|value| value.to_str().ok());
     find(name).or_else(|| other.and_then(find))

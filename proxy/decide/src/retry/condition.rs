@@ -1,8 +1,7 @@
 //! Conditions of retries.
 
-use http::HeaderMap;
-
 use crate::config::RetryOn;
+use crate::headers::Headers;
 
 /// How a try broke before it was answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,7 +143,7 @@ impl RetryOn {
             || (self.contains(RetryOn::CONNECT_FAILURE) && broken.is_connection_failure())
     }
 
-    pub(super) fn wants_grpc(self, headers: &HeaderMap) -> bool {
+    pub(super) fn wants_grpc(self, headers: &Headers) -> bool {
         const STATUSES: [(u64, RetryOn); 5] = [
             (1, RetryOn::GRPC_CANCELLED),
             (4, RetryOn::GRPC_DEADLINE_EXCEEDED),
@@ -161,7 +160,7 @@ impl RetryOn {
 }
 
 /// `grpc-status` of headers or trailers.
-pub(crate) fn grpc_status(headers: &HeaderMap) -> Option<u64> {
+pub(crate) fn grpc_status(headers: &Headers) -> Option<u64> {
     headers
         .get("grpc-status")
         .and_then(|value| value.to_str().ok())

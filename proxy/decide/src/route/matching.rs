@@ -2,13 +2,14 @@
 
 use std::borrow::Cow;
 
-use http::{HeaderMap, HeaderName};
+use http::HeaderName;
 
 use crate::config::{
     HeaderMatch, HeaderMatcher, PathMatch, QueryMatch, QueryMatcher, RouteMatch, StringMatch,
     StringMatcher,
 };
 use crate::head::RequestHead;
+use crate::headers::Headers;
 
 /// Whether `text` is as the matcher says.
 #[must_use]
@@ -48,11 +49,7 @@ pub fn matches_header(matcher: &HeaderMatcher, head: &RequestHead) -> bool {
 }
 
 /// The same for the headers of a response.
-pub(crate) fn matches_values(
-    matcher: &HeaderMatcher,
-    headers: &HeaderMap,
-    key: &HeaderName,
-) -> bool {
+pub(crate) fn matches_values(matcher: &HeaderMatcher, headers: &Headers, key: &HeaderName) -> bool {
     matches_any(matcher, crate::head::values(headers, key))
 }
 
@@ -151,6 +148,9 @@ fn starts_with(text: &str, prefix: &str, fold: bool) -> bool {
         text.get(..prefix.len())
             .is_some_and(|start| start.eq_ignore_ascii_case(prefix))
     } else {
-        text.starts_with(prefix)
+        // Routes of one host mostly begin alike and end otherwise: that tells them apart without a call.
+        let (text, prefix) = (text.as_bytes(), prefix.as_bytes());
+        text.get(..prefix.len())
+            .is_some_and(|start| start.last() == prefix.last() && start == prefix)
     }
 }

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderMap, StatusCode};
+use http::StatusCode;
 use rand_chacha::ChaCha8Rng;
 use trireme_proxy_decide::Nanos;
 use trireme_proxy_decide::breaker::Resource;
@@ -18,6 +18,7 @@ use trireme_proxy_decide::exchange::{
 };
 use trireme_proxy_decide::fault::ActiveFaults;
 use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_decide::headers::Headers;
 use trireme_proxy_decide::retry::Broken;
 use trireme_proxy_decide::upstream::{
     Admission, ClusterState, Connection as Place, Host, Lease, Live, PoolView, Waiting, admit,
@@ -153,7 +154,7 @@ impl Driver {
 
     /// The upstream answers with a status and headers; `end` is whether nothing follows.
     pub fn answer(&mut self, request: usize, status: u16, headers: &[(&str, &str)], end: bool) {
-        let mut map = HeaderMap::new();
+        let mut map = Headers::new();
         for (name, value) in headers {
             map.append(
                 http::HeaderName::from_bytes(name.as_bytes()).expect("valid"),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderMap, Method};
+use http::Method;
 use trireme_proxy_decide::config::{
     Cluster, DescriptorAction, FaultAbort, FaultDelay, FaultPolicy, Fraction, HttpFilter, Mirror,
     Origin, OutlierDetection, RateLimit, RateLimitFilter, RateLimitedBackOff, ResetHeader,
@@ -13,6 +13,7 @@ use trireme_proxy_decide::config::{
 use trireme_proxy_decide::exchange::{Event, RateLimitAnswer};
 use trireme_proxy_decide::flags::Flags;
 use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_decide::headers::Headers;
 use trireme_proxy_decide::retry::Broken;
 
 use crate::driver::Driver;
@@ -364,8 +365,8 @@ fn global_rate_limits_ask_and_obey() {
     driver.rate_limit(
         request,
         RateLimitAnswer::Ok {
-            request_headers: HeaderMap::new(),
-            response_headers: HeaderMap::new(),
+            request_headers: Headers::new(),
+            response_headers: Headers::new(),
         },
     );
     driver.answer(request, 200, &[], true);
@@ -373,7 +374,7 @@ fn global_rate_limits_ask_and_obey() {
     driver.rate_limit(
         refused,
         RateLimitAnswer::OverLimit {
-            response_headers: HeaderMap::new(),
+            response_headers: Headers::new(),
             body: Vec::new(),
         },
     );

@@ -9,6 +9,7 @@ mod driver;
 mod envoy;
 mod exchange;
 mod format;
+mod headers;
 mod outlier;
 mod planted;
 mod properties;

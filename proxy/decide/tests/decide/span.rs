@@ -1,7 +1,7 @@
 //! Traces from hop to hop, whichever headers the application between passes on.
 
-use http::HeaderMap;
 use trireme_proxy_decide::config::{Fraction, Tracing};
+use trireme_proxy_decide::headers::Headers;
 use trireme_proxy_decide::span::begin;
 
 use crate::world::rng;
@@ -23,7 +23,7 @@ fn the_first_proxy_decides_for_all_by_either_family_of_headers() {
     for family in ["traceparent", "x-b3-"] {
         let mut kept = 0;
         for _ in 0..2000 {
-            let mut headers = HeaderMap::new();
+            let mut headers = Headers::new();
             let first = begin(&sampling(10), &mut headers, &mut rng);
             let passed = headers
                 .iter()
@@ -67,7 +67,7 @@ fn what_callers_say_is_followed_and_nonsense_begins_a_new_trace() {
         ("traceparent", format!("00-{:032}-{span}-01", 0), Some(None)),
         ("traceparent", format!("00-{span}-{span}-01"), Some(None)),
     ] {
-        let mut headers = HeaderMap::new();
+        let mut headers = Headers::new();
         headers.insert(name, value.parse().expect("valid"));
         let begun = begin(&sampling(100), &mut headers, &mut rng(1));
         assert_eq!(begun.map(|it| it.parent), expected, "{value}");

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::{HeaderValue, StatusCode};
 use trireme_proxy_decide::Nanos;
 use trireme_proxy_decide::balance::Choice;
 use trireme_proxy_decide::config::{
@@ -13,6 +13,7 @@ use trireme_proxy_decide::config::{
 };
 use trireme_proxy_decide::exchange::{Context, Effect, Event, Exchange, ResponseHead};
 use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_decide::headers::Headers;
 use trireme_proxy_decide::upstream::{Admission, Live, PoolView, admit};
 
 use crate::world::{cluster, connection, everything, forward, hcm, rng, route, routes, snapshot};
@@ -113,7 +114,7 @@ fn a_request_costs_microseconds_at_most() {
         std::hint::black_box(exchange.deadline());
         let mut answer = ResponseHead {
             status: StatusCode::OK,
-            headers: HeaderMap::new(),
+            headers: Headers::new(),
         };
         exchange.on(
             Event::Head {

@@ -8,11 +8,12 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use http::{HeaderName, HeaderValue, Method, StatusCode};
 use http_body::Body as _;
 use thiserror::Error;
 use tokio::time::Instant;
 use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_decide::headers::Headers;
 
 use super::decode::{BodyError, Decoder, Step};
 use super::encode::{self, Framing};
@@ -81,7 +82,7 @@ pub struct Received {
     /// Its status.
     pub status: StatusCode,
     /// Its headers.
-    pub headers: HeaderMap,
+    pub headers: Headers,
     /// Its body.
     pub body: Body,
     /// With status 101: the connection and what was read of it.

@@ -4,8 +4,9 @@ use std::io::Write as _;
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use http::{HeaderName, HeaderValue, Method, StatusCode};
 use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_decide::headers::Headers;
 
 use super::decode::BodyError;
 
@@ -25,7 +26,7 @@ pub(super) enum Framing {
     UntilClose,
 }
 
-fn put_headers(output: &mut Vec<u8>, headers: &HeaderMap) {
+fn put_headers(output: &mut Vec<u8>, headers: &Headers) {
     for (name, value) in headers {
         put_header(output, name, value);
     }
@@ -53,7 +54,7 @@ fn put_number(output: &mut Vec<u8>, number: u64) {
     output.extend_from_slice(&digits[at..]);
 }
 
-fn length_of(headers: &HeaderMap) -> Option<u64> {
+fn length_of(headers: &Headers) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
@@ -62,7 +63,7 @@ fn length_of(headers: &HeaderMap) -> Option<u64> {
 pub(super) fn response_head(
     output: &mut Vec<u8>,
     status: StatusCode,
-    headers: &mut HeaderMap,
+    headers: &mut Headers,
     to: &Method,
     known: Option<u64>,
     close: bool,

@@ -1,10 +1,13 @@
 //! Heads of requests and responses: parsed, limited, and their framing decided without ambiguity (RFC 9112 §6.3;
 //! where it says MAY refuse, we refuse).
 
+use std::mem::MaybeUninit;
+
 use bytes::{Bytes, BytesMut};
 use http::header::{CONNECTION, CONTENT_LENGTH, EXPECT, HOST, TRANSFER_ENCODING, UPGRADE};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version};
+use http::{HeaderName, HeaderValue, Method, StatusCode, Uri, Version};
 use thiserror::Error;
+use trireme_proxy_decide::headers::Headers;
 
 use super::decode::Decoder;
 
@@ -93,7 +96,7 @@ impl HeadEnd {
             .count();
         let mut at = self.seen.max(start);
         while at < buffer.len() {
-            let Some(next) = buffer[at..].iter().position(|byte| *byte == b'\n') else {
+            let Some(next) = memchr::memchr(b'\n', &buffer[at..]) else {
                 break;
             };
             let line = at + next;
@@ -138,7 +141,7 @@ pub struct RequestHead {
     /// HTTP/1.0, to which no chunks may be sent.
     pub old: bool,
     /// The headers, framing ones included.
-    pub headers: HeaderMap,
+    pub headers: Headers,
     /// How the body is framed.
     pub body: Decoder,
     /// The client waits for 100 (Continue).
@@ -155,7 +158,7 @@ pub struct ResponseHead {
     /// The status.
     pub status: StatusCode,
     /// The headers, framing ones included.
-    pub headers: HeaderMap,
+    pub headers: Headers,
     /// How the body is framed.
     pub body: Decoder,
     /// The connection cannot be used again.
@@ -174,33 +177,30 @@ fn parser_error(error: httparse::Error) -> HeadError {
     }
 }
 
-fn headers_from(head: &Bytes, parsed: &[httparse::Header<'_>]) -> Result<HeaderMap, HeadError> {
-    let mut headers = HeaderMap::with_capacity(parsed.len() + SPARE_HEADERS);
+fn headers_from(head: &Bytes, parsed: &[httparse::Header<'_>]) -> Result<Headers, HeadError> {
+    let mut headers = Headers::new();
+    headers.reserve(parsed.len() + SPARE_HEADERS);
     for header in parsed {
         let name = HeaderName::from_bytes(header.name.as_bytes())
             .map_err(|_| HeadError::Malformed("a header's name is malformed"))?;
-        let value = HeaderValue::from_maybe_shared(head.slice_ref(header.value))
-            .map_err(|_| HeadError::Malformed("a header's value is malformed"))?;
+        // SAFETY: the parser lets the same octets pass as a value may have, which a test tries for each.
+        let value =
+            unsafe { HeaderValue::from_maybe_shared_unchecked(head.slice_ref(header.value)) };
         headers.append(name, value);
     }
     Ok(headers)
 }
 
-/// Room for the headers that a proxy adds, so that the map does not grow again.
+/// Room for the headers that a proxy adds, so that the list does not grow again.
 const SPARE_HEADERS: usize = 8;
 
 /// Whether a list header has a token.
 #[must_use]
-pub fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
+pub fn has_token(headers: &Headers, name: &HeaderName, token: &str) -> bool {
     headers
         .get_all(name)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .any(|value| {
-            value
-                .split(',')
-                .any(|part| part.trim().eq_ignore_ascii_case(token))
-        })
+        .flat_map(|value| value.as_bytes().split(|byte| *byte == b','))
+        .any(|part| part.trim_ascii().eq_ignore_ascii_case(token.as_bytes()))
 }
 
 /// Headers that one Connection may name: more are refused, as Envoy does.
@@ -209,14 +209,14 @@ const NAMED_MAX: usize = 10;
 const NOT_NAMED: [&str; 3] = ["x-forwarded-for", "x-forwarded-host", "x-forwarded-proto"];
 
 /// Whether Connection names nothing that a client may not take away from those behind.
-fn names_its_own(headers: &HeaderMap) -> bool {
-    let values = headers.get_all(CONNECTION).iter();
-    let named = values.filter_map(|value| value.to_str().ok());
-    let mut count = 0;
-    for name in named.flat_map(|value| value.split(',')).map(str::trim) {
-        count += 1;
-        let forwarded = NOT_NAMED.iter().any(|not| name.eq_ignore_ascii_case(not));
-        if count >= NAMED_MAX || forwarded || name.starts_with(':') {
+fn names_its_own(headers: &Headers) -> bool {
+    let values = headers.get_all(CONNECTION).map(HeaderValue::as_bytes);
+    let names = values.flat_map(|value| value.split(|byte| *byte == b','));
+    for (before, name) in names.map(<[u8]>::trim_ascii).enumerate() {
+        let forwarded = NOT_NAMED
+            .iter()
+            .any(|not| name.eq_ignore_ascii_case(not.as_bytes()));
+        if before + 1 >= NAMED_MAX || forwarded || name.starts_with(b":") {
             return false;
         }
     }
@@ -229,9 +229,9 @@ enum Framing {
     Chunked,
 }
 
-fn framing(headers: &HeaderMap) -> Result<Framing, HeadError> {
-    let mut codings = headers.get_all(TRANSFER_ENCODING).iter();
-    let mut lengths = headers.get_all(CONTENT_LENGTH).iter();
+fn framing(headers: &Headers) -> Result<Framing, HeadError> {
+    let mut codings = headers.get_all(TRANSFER_ENCODING);
+    let mut lengths = headers.get_all(CONTENT_LENGTH);
     match (codings.next(), lengths.next()) {
         (Some(_), Some(_)) => Err(HeadError::Malformed(
             "both Content-Length and Transfer-Encoding",
@@ -264,9 +264,9 @@ fn framing(headers: &HeaderMap) -> Result<Framing, HeadError> {
 /// # Errors
 /// When it is to be refused; the connection is of no further use then.
 pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> {
-    let mut storage = [httparse::EMPTY_HEADER; MAX_HEADERS];
-    let mut parsed = httparse::Request::new(&mut storage);
-    match parsed.parse(head) {
+    let mut storage = [const { MaybeUninit::uninit() }; MAX_HEADERS];
+    let mut parsed = httparse::Request::new(&mut []);
+    match parsed.parse_with_uninit_headers(head, &mut storage) {
         Ok(httparse::Status::Complete(length)) if length == head.len() => {}
         Ok(_) => {
             return Err(HeadError::Malformed(
@@ -295,11 +295,11 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
     if old && headers.contains_key(TRANSFER_ENCODING) {
         return Err(HeadError::Malformed("HTTP/1.0 has no Transfer-Encoding"));
     }
-    let mut hosts = headers.get_all(HOST).iter();
-    if hosts.next().is_none() && !old {
+    let hosts = headers.get_all(HOST).count();
+    if hosts == 0 && !old {
         return Err(HeadError::Malformed("there is no Host"));
     }
-    if hosts.next().is_some() {
+    if hosts > 1 {
         return Err(HeadError::Malformed("more than one Host"));
     }
     let body = match framing(&headers)? {
@@ -335,7 +335,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
 }
 
 /// Takes the wish for 100 (Continue) out of the headers: it is fulfilled here, and the upstream asked nothing.
-pub fn takes_expectation(headers: &mut HeaderMap) -> bool {
+pub fn takes_expectation(headers: &mut Headers) -> bool {
     let asks = headers
         .get(EXPECT)
         .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
@@ -376,9 +376,10 @@ pub fn take(buffer: &mut BytesMut, length: usize) -> Bytes {
 /// # Errors
 /// When it is not HTTP/1, or ambiguous.
 pub fn response(head: &Bytes, to: &Method) -> Result<ResponseHead, HeadError> {
-    let mut storage = [httparse::EMPTY_HEADER; MAX_HEADERS];
-    let mut parsed = httparse::Response::new(&mut storage);
-    match parsed.parse(head) {
+    let mut storage = [const { MaybeUninit::uninit() }; MAX_HEADERS];
+    let mut parsed = httparse::Response::new(&mut []);
+    let parser = httparse::ParserConfig::default();
+    match parser.parse_response_with_uninit_headers(&mut parsed, head, &mut storage) {
         Ok(httparse::Status::Complete(length)) if length == head.len() => {}
         Ok(_) => {
             return Err(HeadError::Malformed(

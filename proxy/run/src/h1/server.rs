@@ -2,25 +2,27 @@
 
 use std::cell::RefCell;
 use std::future::Future;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderValue, Method, StatusCode, Uri};
 use http_body::Body as _;
 use tokio::time::Instant;
+use trireme_proxy_decide::headers::Headers;
 
 use super::decode::{BodyError, Decoder, Step};
 use super::encode::{self, Framing};
 use super::head::{self, HeadEnd, HeadError, RequestHead};
 use super::transport::Transport;
-use crate::body::Body;
+use crate::body::{Body, Response};
 use crate::deadline::Deadline;
 use crate::drain::Drain;
 use crate::net::Stream;
+use crate::seldom::Seldom;
 use crate::tunnel;
 
 /// A head must be complete this long after its first byte. Envoy has no such limit by default; slow heads are an
@@ -35,18 +37,30 @@ const LINGER: Duration = Duration::from_secs(1);
 /// How much of it is read meanwhile.
 const LINGER_BYTES: usize = 1024 * 1024;
 
+/// A request as it came.
+pub struct Request {
+    /// Its method.
+    pub method: Method,
+    /// Its target.
+    pub uri: Uri,
+    /// Its headers.
+    pub headers: Headers,
+    /// Its body.
+    pub body: Body,
+}
+
 /// What answers a request.
 pub struct Reply {
     /// The response.
-    pub response: Response<Body>,
+    pub response: Response,
     /// With status 101: the upstream's connection and what was read of it.
     pub upgrade: Option<(Stream, BytesMut)>,
     /// Close the connection after this.
     pub close: bool,
 }
 
-impl From<Response<Body>> for Reply {
-    fn from(response: Response<Body>) -> Self {
+impl From<Response> for Reply {
+    fn from(response: Response) -> Self {
         Self {
             response,
             upgrade: None,
@@ -181,12 +195,12 @@ enum Next {
 async fn read_head(
     shared: &Rc<RefCell<Shared>>,
     deadline: &mut Deadline,
+    closing: &mut (impl Future<Output = ()> + Unpin),
     options: &Options,
 ) -> Next {
     let mut end = HeadEnd::new(options.limits.bytes);
     let mut timed_head = false;
     deadline.set(options.idle_timeout.map(|timeout| Instant::now() + timeout));
-    let mut closing = pin!(options.drain.closed());
     std::future::poll_fn(|context| {
         let mut shared = shared.borrow_mut();
         let shared = &mut *shared;
@@ -214,7 +228,7 @@ async fn read_head(
                 Poll::Pending => {
                     if empty {
                         shared.transport.rest();
-                        if closing.as_mut().poll(context).is_ready() {
+                        if Pin::new(&mut *closing).poll(context).is_ready() {
                             return Poll::Ready(Next::Ended(Ended::Closed));
                         }
                     }
@@ -268,7 +282,7 @@ async fn write_body(shared: &Rc<RefCell<Shared>>, mut framing: Framing, mut body
                 }
             }
             // Not borrowed: the body may be the request's own, echoed.
-            match std::pin::Pin::new(&mut body).poll_frame(context) {
+            match Pin::new(&mut body).poll_frame(context) {
                 Poll::Ready(Some(Ok(frame))) => {
                     if let Ok(data) = frame.into_data()
                         && encode::piece(
@@ -334,7 +348,7 @@ async fn linger(shared: &Rc<RefCell<Shared>>) {
 /// The reply to what could not be understood, as Envoy words it.
 async fn refuse(shared: &Rc<RefCell<Shared>>, status: StatusCode, options: &Options) {
     let body = status.canonical_reason().unwrap_or_default();
-    let mut headers = HeaderMap::with_capacity(4);
+    let mut headers = Headers::new();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     headers.insert("date", crate::date::now());
     headers.insert("server", options.server_name.clone());
@@ -358,7 +372,7 @@ async fn refuse(shared: &Rc<RefCell<Shared>>, status: StatusCode, options: &Opti
 /// Serves one connection until it ends.
 pub async fn serve<H, F>(transport: Transport, options: Options, mut handler: H) -> Ended
 where
-    H: FnMut(Request<Body>) -> F,
+    H: FnMut(Request) -> F,
     F: Future<Output = Reply>,
 {
     let shared = Rc::new(RefCell::new(Shared {
@@ -369,9 +383,11 @@ where
         turn: 0,
     }));
     let mut deadline = Deadline::new();
+    let closing = pin!(options.drain.closed());
+    let mut closing = Seldom::new(closing);
     let mut served = 0_u64;
     loop {
-        let head = match read_head(&shared, &mut deadline, &options).await {
+        let head = match read_head(&shared, &mut deadline, &mut closing, &options).await {
             Next::Head(head) => head,
             Next::Ended(ended) => {
                 if let Ended::Refused(error) = ended {
@@ -399,10 +415,12 @@ where
                 turn,
             })
         };
-        let mut request = Request::new(body);
-        *request.method_mut() = head.method;
-        *request.uri_mut() = head.uri;
-        *request.headers_mut() = head.headers;
+        let request = Request {
+            method: head.method,
+            uri: head.uri,
+            headers: head.headers,
+            body,
+        };
         let Some(reply) = answered(&shared, handler(request)).await else {
             let malformed = matches!(shared.borrow().failed, Some(BodyError::Chunk(_)));
             if malformed {
@@ -410,27 +428,21 @@ where
             }
             return Ended::Aborted;
         };
-        let (mut parts, body) = reply.response.into_parts();
+        let Response {
+            status,
+            mut headers,
+            body,
+        } = reply.response;
         if let Some((upstream, early)) = reply.upgrade.filter(|_| asks_upgrade) {
             let (downstream, input, unsent) = {
                 let mut shared = shared.borrow_mut();
-                let protocol = parts.headers.get(UPGRADE).cloned();
-                parts
-                    .headers
-                    .insert(CONNECTION, HeaderValue::from_static("upgrade"));
+                let protocol = headers.get(UPGRADE).cloned();
+                headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
                 if let Some(protocol) = protocol {
-                    parts.headers.insert(UPGRADE, protocol);
+                    headers.insert(UPGRADE, protocol);
                 }
                 let output = &mut shared.transport.output;
-                encode::response_head(
-                    output,
-                    parts.status,
-                    &mut parts.headers,
-                    &method,
-                    None,
-                    false,
-                    false,
-                );
+                encode::response_head(output, status, &mut headers, &method, None, false, false);
                 output.extend_from_slice(&early);
                 let closed: Stream = Box::new(tokio::io::empty());
                 let transport = std::mem::replace(
@@ -470,15 +482,7 @@ where
                 body.size_hint().exact()
             };
             let output = &mut shared.borrow_mut().transport.output;
-            encode::response_head(
-                output,
-                parts.status,
-                &mut parts.headers,
-                &method,
-                known,
-                close,
-                old,
-            )
+            encode::response_head(output, status, &mut headers, &method, known, close, old)
         };
         close |= framing == Framing::UntilClose;
         if let Written::Broken = write_body(&shared, framing, body).await {

@@ -9,10 +9,11 @@ use std::task::{Context, Poll};
 
 use bytes::BytesMut;
 use http::header::CONTENT_LENGTH;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use http::{HeaderName, HeaderValue, Method, StatusCode};
 use http_body::Body as _;
 use trireme_proxy_decide::config::Http2Options;
 use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_decide::headers::Headers;
 
 use super::connection::{Connection, Options, Role};
 use super::frame::{self, Reason};
@@ -82,7 +83,7 @@ pub struct Received {
     /// Its status.
     pub status: StatusCode,
     /// Its headers.
-    pub headers: HeaderMap,
+    pub headers: Headers,
     /// Its body.
     pub body: Body,
 }

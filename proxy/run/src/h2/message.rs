@@ -3,13 +3,14 @@
 use http::header::{CONNECTION, CONTENT_LENGTH, COOKIE, HOST, TE, TRANSFER_ENCODING, UPGRADE};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use trireme_proxy_decide::headers::Headers;
 
 use super::hpack::Field;
 
 /// Keep-alive and Proxy-Connection are hop by hop, too.
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
-/// Room for the headers that a proxy adds, so that the map does not grow again.
+/// Room for the headers that a proxy adds, so that the list does not grow again.
 const SPARE_HEADERS: usize = 8;
 
 /// What a block may come to.
@@ -40,7 +41,7 @@ pub struct Block {
     path: Option<PathAndQuery>,
     protocol: Option<HeaderValue>,
     status: Option<StatusCode>,
-    headers: HeaderMap,
+    headers: Headers,
     bytes: usize,
     limits: Limits,
     malformed: Option<&'static str>,
@@ -70,7 +71,7 @@ pub struct Request {
     /// `:protocol` of an extended CONNECT (RFC 8441).
     pub protocol: Option<HeaderValue>,
     /// The headers, without `host`.
-    pub headers: HeaderMap,
+    pub headers: Headers,
     /// What the body has to come to.
     pub length: Option<u64>,
 }
@@ -81,7 +82,7 @@ pub struct Response {
     /// `:status`
     pub status: StatusCode,
     /// The headers.
-    pub headers: HeaderMap,
+    pub headers: Headers,
     /// What Content-Length says.
     pub length: Option<u64>,
 }
@@ -91,8 +92,8 @@ fn put<T>(place: &mut Option<T>, value: T, twice: &mut bool) {
 }
 
 /// What Content-Length says; an error where it says nothing, or two things.
-fn content_length(headers: &HeaderMap) -> Result<Option<u64>, Refusal> {
-    let mut all = headers.get_all(CONTENT_LENGTH).iter();
+fn content_length(headers: &Headers) -> Result<Option<u64>, Refusal> {
+    let mut all = headers.get_all(CONTENT_LENGTH);
     let Some(first) = all.next() else {
         return Ok(None);
     };
@@ -118,7 +119,7 @@ impl Block {
             path: None,
             protocol: None,
             status: None,
-            headers: HeaderMap::new(),
+            headers: Headers::new(),
             bytes: 0,
             limits,
             malformed: None,
@@ -220,7 +221,7 @@ impl Block {
             join_cookies(&mut self.headers);
         }
         let host = if self.headers.contains_key(HOST) {
-            if self.headers.get_all(HOST).iter().count() > 1 {
+            if self.headers.get_all(HOST).count() > 1 {
                 return malformed("more than one host");
             }
             self.headers.remove(HOST)
@@ -285,19 +286,18 @@ impl Block {
         if pseudo {
             return Err(Refusal::Malformed("a pseudo-header in trailers"));
         }
-        Ok(self.headers)
+        Ok(self.headers.into())
     }
 }
 
 /// HTTP/2 may split Cookie; nothing else does (§8.2.3).
-fn join_cookies(headers: &mut HeaderMap) {
-    let crumbs = headers.get_all(COOKIE);
-    if crumbs.iter().nth(1).is_none() {
+fn join_cookies(headers: &mut Headers) {
+    if headers.get_all(COOKIE).nth(1).is_none() {
         return;
     }
     let mut whole = Vec::new();
     let mut sensitive = false;
-    for crumb in crumbs {
+    for crumb in headers.get_all(COOKIE) {
         if !whole.is_empty() {
             whole.extend_from_slice(b"; ");
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, Stream as _};
 use http::header::CONTENT_LENGTH;
-use http::{HeaderValue, Method, Response, StatusCode};
+use http::{HeaderValue, Method, StatusCode};
 use http_body::Body as _;
 use tokio::time::Instant;
 
@@ -19,10 +19,11 @@ use super::frame::{self, Reason};
 use super::gather::Gather;
 use super::message::{Request, is_connection_specific};
 use super::stream::{Handle, Incoming, Outgoing, Shared};
-use crate::body::Body;
+use crate::body::{Body, Response};
 use crate::deadline::Deadline;
 use crate::drain::Drain;
 use crate::h1::Transport;
+use crate::seldom::Seldom;
 
 /// Reads in one turn, so that others on the worker have theirs.
 const MAX_READS: u32 = 4;
@@ -55,7 +56,7 @@ pub enum Ended {
 }
 
 /// Answers one request, to the last byte of its response.
-async fn answered(handle: Handle, method: Method, handling: impl Future<Output = Response<Body>>) {
+async fn answered(handle: Handle, method: Method, handling: impl Future<Output = Response>) {
     let mut handle = handle;
     let response = {
         let mut handling = pin!(handling);
@@ -68,10 +69,14 @@ async fn answered(handle: Handle, method: Method, handling: impl Future<Output =
         .await
     };
     let Some(response) = response else { return };
-    let (parts, body) = response.into_parts();
+    let Response {
+        status,
+        headers,
+        body,
+    } = response;
     let bodiless = method == Method::HEAD
-        || parts.status == StatusCode::NO_CONTENT
-        || parts.status == StatusCode::NOT_MODIFIED;
+        || status == StatusCode::NO_CONTENT
+        || status == StatusCode::NOT_MODIFIED;
     let end = bodiless || body.is_end_stream();
     // Asked before the borrow: the body may be of this connection, too.
     let length = body.size_hint().exact();
@@ -90,15 +95,15 @@ async fn answered(handle: Handle, method: Method, handling: impl Future<Output =
         let output = &mut connection.transport.output;
         let at = frame::begin_headers(output);
         connection.encoder.begin(output);
-        connection.encoder.status(output, parts.status);
-        for (name, value) in &parts.headers {
+        connection.encoder.status(output, status);
+        for (name, value) in &headers {
             if !is_connection_specific(name) {
                 connection.encoder.header(output, name, value);
             }
         }
         if !bodiless
             && let Some(length) = length
-            && !parts.headers.contains_key(CONTENT_LENGTH)
+            && !headers.contains_key(CONTENT_LENGTH)
         {
             let length = HeaderValue::from(length);
             connection.encoder.header(output, &CONTENT_LENGTH, &length);
@@ -106,7 +111,7 @@ async fn answered(handle: Handle, method: Method, handling: impl Future<Output =
         frame::finish_headers(output, at, handle.number, end);
         connection.touched();
     }
-    drop(parts);
+    drop(headers);
     if end {
         return;
     }
@@ -201,7 +206,7 @@ pub async fn serve<H, F>(
 ) -> Result<Ended, Broken>
 where
     H: Fn(Request, Body) -> F,
-    F: Future<Output = Response<Body>>,
+    F: Future<Output = Response>,
 {
     let shared: Shared = Rc::new(RefCell::new(Connection::new(
         transport,
@@ -223,7 +228,7 @@ where
 async fn streams<H, F>(shared: &Shared, serving: &Serving, handler: H) -> Result<Ended, Broken>
 where
     H: Fn(Request, Body) -> F,
-    F: Future<Output = Response<Body>>,
+    F: Future<Output = Response>,
 {
     let begin = |arrived: Arrived| {
         let handle = Handle {
@@ -247,7 +252,8 @@ where
     let mut gather = Gather::default();
     let mut streams = FuturesUnordered::new();
     let mut arrived = Vec::new();
-    let mut asked = pin!(serving.drain.asked());
+    let asked = pin!(serving.drain.asked());
+    let mut asked = Seldom::new(asked);
     let mut draining = false;
     // The client's first bytes may have been read by who looked at them.
     let mut understood = shared.borrow_mut().understand();
@@ -273,7 +279,7 @@ where
             let mut turn = Pin::new(&mut streams);
             while let Poll::Ready(Some(())) = turn.as_mut().poll_next(context) {}
             let mut connection = shared.borrow_mut();
-            if !draining && asked.as_mut().poll(context).is_ready() {
+            if !draining && Pin::new(&mut asked).poll(context).is_ready() {
                 draining = true;
                 connection.ask_to_go();
             }

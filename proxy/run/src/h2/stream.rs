@@ -14,6 +14,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use http::{HeaderMap, Method, StatusCode};
 use http_body::{Body as _, Frame};
 use tokio::time::Instant;
+use trireme_proxy_decide::headers::Headers;
 
 use super::connection::Connection;
 use super::flow::Window;
@@ -97,7 +98,7 @@ pub struct Stream {
     pub(super) began: Began,
     informational: u32,
     ours: bool,
-    head: Option<Box<(StatusCode, HeaderMap)>>,
+    head: Option<(StatusCode, Headers)>,
     queue: VecDeque<Bytes>,
     queued: usize,
     waker: Option<Waker>,
@@ -199,9 +200,9 @@ impl Stream {
         self.informational <= MAX_INFORMATIONAL
     }
 
-    pub(super) fn answer(&mut self, status: StatusCode, headers: HeaderMap) {
+    pub(super) fn answer(&mut self, status: StatusCode, headers: Headers) {
         self.headed = true;
-        self.head = Some(Box::new((status, headers)));
+        self.head = Some((status, headers));
     }
 
     fn is_over(&self) -> bool {
@@ -245,7 +246,7 @@ impl Handle {
     pub(super) fn poll_head(
         &self,
         context: &mut Context<'_>,
-    ) -> Poll<Result<(StatusCode, HeaderMap, bool), Lost>> {
+    ) -> Poll<Result<(StatusCode, Headers, bool), Lost>> {
         let mut connection = self.connection.borrow_mut();
         let Some(stream) = connection.streams.get_mut(&self.number) else {
             return Poll::Ready(Err(Lost::Connection(io::ErrorKind::NotConnected)));

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use http::HeaderValue;
 use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Response};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, mpsc};
 use trireme_xds::pb::spiffe::workload::{X509BundlesResponse, X509Svid, X509SvidResponse};
 
 use super::Identity;
-use crate::body::Body;
+use crate::body::{Body, Response};
 use crate::drain::Drain;
 use crate::h1::{Transport, head};
 use crate::shared::Shared;
@@ -80,7 +80,7 @@ async fn serve(shared: &Arc<Shared>, stream: UnixStream) {
     let handler = |request: h2::Request, _| {
         let mut response = answer(shared, &request);
         response
-            .headers_mut()
+            .headers
             .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         std::future::ready(response)
     };
@@ -90,16 +90,16 @@ async fn serve(shared: &Arc<Shared>, stream: UnixStream) {
     }
 }
 
-fn refusal(status: u16, why: &'static str) -> Response<Body> {
+fn refusal(status: u16, why: &'static str) -> Response {
     let mut response = Response::new(Body::Empty);
-    response.headers_mut().insert("grpc-status", status.into());
+    response.headers.insert("grpc-status", status.into());
     response
-        .headers_mut()
+        .headers
         .insert("grpc-message", HeaderValue::from_static(why));
     response
 }
 
-fn answer(shared: &Arc<Shared>, request: &h2::Request) -> Response<Body> {
+fn answer(shared: &Arc<Shared>, request: &h2::Request) -> Response {
     // Against programs that can be talked into calling whatever they are told.
     if request
         .headers

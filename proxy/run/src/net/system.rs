@@ -100,6 +100,13 @@ fn original_destination(stream: &TcpStream, local: SocketAddr) -> SocketAddr {
         .map_or(local, unmapped)
 }
 
+/// Nothing is lost or queued between two sockets of one machine. A sidecar's application is reached so, and a host's
+/// congestion control would go on modelling the path for every packet: with BBR that is a seventh of what a message costs.
+fn stays_here(socket: &impl AsFd) {
+    // Reno is part of every kernel, and allowed to every user.
+    let _ = SockRef::from(socket).set_tcp_congestion(b"reno");
+}
+
 impl Listener for SystemListener {
     fn local(&self) -> io::Result<SocketAddr> {
         self.inner.local_addr().map(unmapped)
@@ -110,6 +117,9 @@ impl Listener for SystemListener {
             let (stream, peer) = self.inner.accept().await?;
             let _ = stream.set_nodelay(true);
             let local = unmapped(stream.local_addr()?);
+            if local.ip().is_loopback() {
+                stays_here(&stream);
+            }
             let original = self
                 .original_destination
                 .then(|| original_destination(&stream, local));
@@ -146,6 +156,10 @@ pub(super) async fn connect(
         TcpSocket::new_v6()?
     };
     socket.set_nodelay(true)?;
+    let inbound = |source: SocketAddr| INBOUND_SOURCES.contains(&source.ip());
+    if address.ip().is_loopback() || options.source.is_some_and(inbound) {
+        stays_here(&socket);
+    }
     if let Some(mark) = mark {
         SockRef::from(&socket).set_mark(mark)?;
     }

@@ -6,12 +6,13 @@ use std::task::{Context, Poll};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, TE};
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderValue, Method};
+use http::{HeaderValue, Method};
 use http_body::{Body as _, Frame};
 use prost::Message;
 use thiserror::Error;
 use tokio::sync::mpsc;
 use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_decide::headers::Headers;
 
 use crate::body::Body;
 use crate::h1::BodyError;
@@ -100,7 +101,7 @@ pub struct Responses {
     buffer: BytesMut,
 }
 
-fn status(headers: &http::HeaderMap) -> Option<StreamError> {
+fn status(headers: &Headers) -> Option<StreamError> {
     let text = |name: &str| {
         headers
             .get(name)
@@ -138,7 +139,7 @@ impl Responses {
                     Ok(data) => self.buffer.extend_from_slice(&data),
                     Err(frame) => {
                         let trailers = frame.into_trailers().unwrap_or_default();
-                        return Err(status(&trailers).unwrap_or(StreamError::Ended));
+                        return Err(status(&(&trailers).into()).unwrap_or(StreamError::Ended));
                     }
                 },
             }
@@ -186,7 +187,7 @@ pub async fn open(
     let requests = Requests(give);
     requests.send(first).await?;
     let http = |what: &str| StreamError::Http(what.to_owned());
-    let mut headers = HeaderMap::new();
+    let mut headers = Headers::new();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(TE, HeaderValue::from_static("trailers"));
     if let Some(token) = token {

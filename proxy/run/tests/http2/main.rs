@@ -6,7 +6,7 @@ mod peers;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt as _;
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
@@ -15,7 +15,7 @@ use trireme_proxy::h1::Transport;
 use trireme_proxy::h2::hpack::{Decoder, Encoder, Field};
 use trireme_proxy::h2::server::{self, Ended, Serving};
 use trireme_proxy::h2::{Broken, Limits, Options, Reason, Request, understood};
-use trireme_proxy::{Body, Drain};
+use trireme_proxy::{Body, Drain, Response};
 use trireme_proxy_decide::config::Http2Options;
 use trireme_proxy_decide::head::RequestHead;
 
@@ -67,12 +67,12 @@ fn serving(options: Options) -> Serving {
     }
 }
 
-async fn handle(request: Request, body: Body) -> Response<Body> {
+async fn handle(request: Request, body: Body) -> Response {
     match request.path.path() {
         "/echo" => Response::new(body),
         "/headers" => {
             let mut response = Response::new(Body::Empty);
-            *response.headers_mut() = request.headers;
+            response.headers = request.headers;
             response
         }
         "/hang" => {

@@ -208,10 +208,10 @@ proptest! {
                 answer.headers_mut().remove("content-length");
                 assert_eq!(answer.headers(), &headers);
                 let mut head = asking("/");
-                head.headers = headers.clone();
+                head.headers = (&headers).into();
                 let sending = ours.send(&head, false, None, Body::Empty).map_err(drop).expect("open");
                 let answer = sending.await.expect("answer");
-                assert_eq!(answer.headers, headers);
+                assert_eq!(HeaderMap::from(answer.headers), headers);
             }
         });
     }

@@ -4,10 +4,13 @@ use std::collections::VecDeque;
 
 use thiserror::Error;
 
-use super::{Entry, FIELD_OVERHEAD_BYTES, Field, Name, STATIC_ENTRIES, huffman};
+use super::{Entry, Field, Name, STATIC_ENTRIES, huffman};
 
 /// Integers of more octets than this are no length and no index of ours.
 const MAX_INTEGER_OCTETS: usize = 5;
+/// Literals of a block that are remembered, and the longest of them: a date has 24 octets.
+const REMEMBERED: usize = 8;
+const REMEMBERED_OCTETS: usize = 64;
 
 /// Why a block cannot be read: the two tables differ from here on, so the connection ends (COMPRESSION_ERROR).
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -39,6 +42,15 @@ pub struct Decoder {
     /// What we allow.
     limit_bytes: usize,
     text: Vec<u8>,
+    /// The first literals of the last block. Some servers spell the same fields out in every one.
+    literals: Vec<Literal>,
+}
+
+/// A literal as it came; what it means is kept once it has come twice.
+#[derive(Debug, Default)]
+struct Literal {
+    octets: Vec<u8>,
+    entry: Option<Entry>,
 }
 
 /// An integer with a prefix of so many bits (RFC 7541 §5.1).
@@ -92,6 +104,7 @@ impl Decoder {
             max_bytes: limit_bytes,
             limit_bytes,
             text: Vec::new(),
+            literals: Vec::new(),
         }
     }
 
@@ -140,13 +153,14 @@ impl Decoder {
     ) -> Result<(), DecodeError> {
         let mut block = block;
         let mut fields = false;
+        let mut literals = 0;
         while let Some(first) = block.first().copied() {
             if first & 0x80 != 0 {
                 let index = integer(&mut block, 7)?;
                 let entry = self.entry(index)?;
                 take(entry.field.clone(), entry.bytes());
             } else if first & 0x40 != 0 {
-                let (entry, _) = self.literal(&mut block, 6)?;
+                let entry = self.remembered(&mut block, 6, &mut literals)?;
                 take(entry.field.clone(), entry.bytes());
                 self.insert(entry);
             } else if first & 0x20 != 0 {
@@ -158,20 +172,57 @@ impl Decoder {
                 continue;
             } else {
                 let never = first & 0x10 != 0;
-                let (entry, bytes) = self.literal(&mut block, 4)?;
-                let mut field = entry.field;
+                let mut entry = if never {
+                    self.literal(&mut block, 4)?
+                } else {
+                    self.remembered(&mut block, 4, &mut literals)?
+                };
                 // Who passes it on keeps it out of tables, too (RFC 7541 §6.2.3).
-                if never && let Field::Header(_, value) = &mut field {
+                if never && let Field::Header(_, value) = &mut entry.field {
                     value.set_sensitive(true);
                 }
-                take(field, bytes);
+                let bytes = entry.bytes();
+                take(entry.field, bytes);
             }
             fields = true;
         }
         Ok(())
     }
 
-    fn literal(&mut self, block: &mut &[u8], prefix: u32) -> Result<(Entry, usize), DecodeError> {
+    /// A literal, after so many others of its block.
+    fn remembered(
+        &mut self,
+        block: &mut &[u8],
+        prefix: u32,
+        before: &mut usize,
+    ) -> Result<Entry, DecodeError> {
+        let (whole, at) = (*block, *before);
+        *before += 1;
+        if let Some(Literal {
+            octets,
+            entry: Some(entry),
+        }) = self.literals.get(at)
+            && let Some(rest) = whole.strip_prefix(&octets[..])
+        {
+            *block = rest;
+            return Ok(entry.clone());
+        }
+        let entry = self.literal(block, prefix)?;
+        let octets = &whole[..whole.len() - block.len()];
+        // A name from the dynamic table is another one next time.
+        let lasting = integer(&mut &*octets, prefix)? <= STATIC_ENTRIES.len();
+        if at < REMEMBERED && octets.len() <= REMEMBERED_OCTETS && lasting {
+            if self.literals.len() <= at {
+                self.literals.resize_with(at + 1, Literal::default);
+            }
+            let last = &mut self.literals[at];
+            last.entry = (last.octets == octets).then(|| entry.clone());
+            octets.clone_into(&mut last.octets);
+        }
+        Ok(entry)
+    }
+
+    fn literal(&mut self, block: &mut &[u8], prefix: u32) -> Result<Entry, DecodeError> {
         let index = integer(block, prefix)?;
         let (name, name_bytes) = if index == 0 {
             let name = string(block, &mut self.text)?;
@@ -181,13 +232,11 @@ impl Decoder {
             (entry.field.name(), entry.name_bytes)
         };
         let value = string(block, &mut self.text)?;
-        let entry = Entry {
+        Ok(Entry {
             field: Field::read(&name, value),
             name_bytes,
             value_bytes: value.len(),
-        };
-        let bytes = entry.name_bytes + entry.value_bytes + FIELD_OVERHEAD_BYTES;
-        Ok((entry, bytes))
+        })
     }
 
     /// Gives back what only a block under way needs.
@@ -210,6 +259,26 @@ mod tests {
 
     fn header(name: &'static str, value: &'static str) -> Field {
         Field::read(&Name::read(name.as_bytes()), value.as_bytes())
+    }
+
+    #[test]
+    fn a_literal_that_comes_again_means_what_it_means_now() {
+        let mut decoder = Decoder::new(4096);
+        let mut one = |block: &[u8]| fields(&mut decoder, block).unwrap().pop().unwrap();
+        // `server` by the static table, entering the dynamic one.
+        for value in ["a", "a", "a", "b", "a"] {
+            assert_eq!(
+                one(&[0x76, 1, value.as_bytes()[0]]),
+                header("server", value)
+            );
+            assert_eq!(one(&[0xbe]), header("server", value));
+        }
+        // By the name of the newest row.
+        for _ in 0..3 {
+            assert_eq!(one(&[0x0f, 0x2f, 1, b'v']), header("server", "v"));
+        }
+        assert_eq!(one(&[0x7c, 1, b'w']), header("via", "w"));
+        assert_eq!(one(&[0x0f, 0x2f, 1, b'v']), header("via", "v"));
     }
 
     /// RFC 7541, C.4: three requests on one connection, with Huffman coding.

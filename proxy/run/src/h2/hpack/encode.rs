@@ -9,6 +9,8 @@ use super::{FIELD_OVERHEAD_BYTES, STATIC, TABLE_BYTES, huffman};
 
 /// Fields that are remembered as seen once.
 const SEEN: usize = 64;
+/// Fields of a block whose rows are remembered.
+const ORDERED: usize = 32;
 /// Longer values stay out of the table: a few would take all of it.
 const MAX_INDEXED_BYTES: usize = 512;
 
@@ -35,6 +37,9 @@ pub struct Encoder {
     /// The least and the last size that the peer is to be told of.
     resized: Option<(usize, usize)>,
     seen: [u32; SEEN],
+    /// The row of each field of the last block: the next has mostly the same, in the same order.
+    order: [u8; ORDERED],
+    fields: usize,
 }
 
 /// Folds octets into a hash, eight at a time.
@@ -63,6 +68,7 @@ fn hash(name: &[u8], value: &[u8]) -> u32 {
 }
 
 /// An integer with a prefix of so many bits; `pattern` is what stands before them.
+#[inline]
 fn put_integer(out: &mut Vec<u8>, pattern: u8, prefix: u32, value: usize) {
     let mask = (1_usize << prefix) - 1;
     if value < mask {
@@ -168,6 +174,8 @@ impl Encoder {
             max_bytes: TABLE_BYTES,
             resized: None,
             seen: [0; SEEN],
+            order: [0; ORDERED],
+            fields: 0,
         }
     }
 
@@ -195,6 +203,7 @@ impl Encoder {
 
     /// Begins a block: tells of the table's new size, where there is one.
     pub fn begin(&mut self, out: &mut Vec<u8>) {
+        self.fields = 0;
         if let Some((least, last)) = self.resized.take() {
             if least < last {
                 put_integer(out, 0x20, 5, least);
@@ -257,6 +266,15 @@ impl Encoder {
     }
 
     fn field(&mut self, out: &mut Vec<u8>, name: &[u8], known: Option<usize>, value: &[u8]) {
+        let expected = &mut self.order[self.fields % ORDERED];
+        self.fields += 1;
+        let holds = |at: &usize| {
+            let row = self.rows.get(*at);
+            row.is_some_and(|row| *row.value == *value && *row.name == *name)
+        };
+        if let Some(at) = Some(usize::from(*expected)).filter(holds) {
+            return put_integer(out, 0x80, 7, STATIC.len() + 1 + at);
+        }
         let hash = hash(name, value);
         let (front, back) = self.hashes.as_slices();
         let same = |other: &u32| *other == hash;
@@ -264,8 +282,9 @@ impl Encoder {
             .iter()
             .position(same)
             .or_else(|| Some(front.len() + back.iter().position(same)?))
-            .filter(|at| *self.rows[*at].name == *name && *self.rows[*at].value == *value);
+            .filter(holds);
         if let Some(at) = found {
+            *expected = u8::try_from(at).unwrap_or(0);
             return put_integer(out, 0x80, 7, STATIC.len() + 1 + at);
         }
         let index = known.or_else(|| static_name(name));

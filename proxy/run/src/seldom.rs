@@ -1,0 +1,61 @@
+//! Waiting for what seldom happens, beside what happens all the time.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+
+/// Tells that the future has woken its task.
+struct Signal {
+    woken: AtomicBool,
+    task: Waker,
+}
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        self.woken.store(true, Ordering::Release);
+        self.task.wake_by_ref();
+    }
+}
+
+/// A future that is asked only after it has woken its task. Asking whether a listener drains takes two locks that all workers
+/// share; this takes none. It stays ready once it is.
+pub struct Seldom<'a, F> {
+    future: Option<Pin<&'a mut F>>,
+    signal: Option<Arc<Signal>>,
+}
+
+impl<'a, F> Seldom<'a, F> {
+    pub fn new(future: Pin<&'a mut F>) -> Self {
+        Self {
+            future: Some(future),
+            signal: None,
+        }
+    }
+}
+
+impl<F: Future<Output = ()>> Future for Seldom<'_, F> {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let this = &mut *self;
+        let Some(future) = &mut this.future else {
+            return Poll::Ready(());
+        };
+        if let Some(signal) = &this.signal
+            && !signal.woken.load(Ordering::Acquire)
+            && signal.task.will_wake(context.waker())
+        {
+            return Poll::Pending;
+        }
+        let signal = this.signal.insert(Arc::new(Signal {
+            woken: AtomicBool::new(false),
+            task: context.waker().clone(),
+        }));
+        let waker = Waker::from(signal.clone());
+        std::task::ready!(future.as_mut().poll(&mut Context::from_waker(&waker)));
+        this.future = None;
+        Poll::Ready(())
+    }
+}
