@@ -34,8 +34,8 @@ pub struct Options {
     /// Clients that watch the same objects, each on a connection of its own.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     watchers: u16,
-    /// Events that each of them hears of, one after the other.
-    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..))]
+    /// Events that each of them hears of, one after the other. With less than a hundred, the slowest alone would be the p99.
+    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u16).range(1..))]
     events: u16,
     /// Objects that are there when memory is measured.
     #[arg(long, default_value_t = 100_000)]

@@ -35,6 +35,9 @@ enum What {
     Node(node::Options),
     /// Our proxy beside Envoy, haproxy and nginx.
     Proxy(proxy::Options),
+    /// The least that passes bytes on, started by `proxy`.
+    #[command(hide = true)]
+    ProxyBare(proxy::bare::Options),
     /// The released program beside today's: writes, lists, memory and doing nothing.
     Release(release::Options),
     /// Pods that get nodes in a large cluster, bound and durable.
@@ -53,7 +56,7 @@ fn main() -> anyhow::Result<()> {
         mesh::isolate()?;
     }
     let threads = match &arguments.what {
-        What::Mesh(_) | What::Node(_) | What::Proxy(_) => 1,
+        What::Mesh(_) | What::Node(_) | What::Proxy(_) | What::ProxyBare(_) => 1,
         What::Api(_) | What::Release(_) | What::Scheduler(_) | What::Store(_) => 2,
         What::StoreMember(options) => options.threads,
     };
@@ -67,6 +70,7 @@ fn main() -> anyhow::Result<()> {
         What::Mesh(options) => runtime.block_on(mesh::run(options)),
         What::Node(options) => runtime.block_on(node::run(options)),
         What::Proxy(options) => runtime.block_on(proxy::run(options)),
+        What::ProxyBare(options) => proxy::bare::run(&options),
         What::Release(options) => runtime.block_on(release::run(options)),
         What::Scheduler(options) => runtime.block_on(scheduler::run(options)),
         What::Store(options) => runtime.block_on(store::run(options)),

@@ -1,8 +1,10 @@
 //! The proxy beside Envoy, haproxy and nginx: one worker each, on a core of its own; upstream and load on the other
 //! cores. All route by ten rules, limit what is under way, and keep statistics; none writes an access log.
 //!
-//! Ours and Envoy are also measured with what a mesh adds: mutual TLS and policies ([`secure`]).
+//! Ours and Envoy are also measured with what a mesh adds: mutual TLS and policies ([`secure`]). Beside TCP stands what
+//! the kernel alone takes ([`bare`]).
 
+pub mod bare;
 mod configuration;
 mod load;
 mod peer;
@@ -21,10 +23,10 @@ use crate::process::Process;
 #[derive(clap::Args)]
 pub struct Options {
     /// How long each measurement takes, seconds.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 1)]
     seconds: u64,
-    /// Measurements of each system, alternating; medians count.
-    #[arg(long, default_value_t = 5)]
+    /// Measurements of each system, alternating; medians count. Many short ones, as a shared machine's speed changes by the second.
+    #[arg(long, default_value_t = 15)]
     rounds: usize,
     /// Connections under load.
     #[arg(long, default_value_t = 32)]
@@ -39,7 +41,7 @@ pub struct Options {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "trireme,envoy,haproxy,nginx"
+        default_value = "trireme,envoy,haproxy,nginx,bare"
     )]
     systems: Vec<System>,
     /// Only these protocols.

@@ -15,6 +15,7 @@ pub enum System {
     Envoy,
     Haproxy,
     Nginx,
+    Bare,
 }
 
 impl fmt::Display for System {
@@ -24,6 +25,7 @@ impl fmt::Display for System {
             System::Envoy => "envoy",
             System::Haproxy => "haproxy",
             System::Nginx => "nginx",
+            System::Bare => "bare",
         })
     }
 }
@@ -37,6 +39,7 @@ impl System {
                 matches!(protocol, Protocol::Http1 | Protocol::Http2 | Protocol::Tcp)
             }
             System::Nginx => protocol == Protocol::Http1,
+            System::Bare => protocol == Protocol::Tcp,
         }
     }
 }
@@ -55,9 +58,15 @@ fn ports(system: System) -> Ports {
             System::Envoy => 20,
             System::Haproxy => 30,
             System::Nginx => 40,
+            System::Bare => 50,
         };
     Ports {
-        http1: base,
+        // It passes on whatever comes.
+        http1: if system == System::Bare {
+            base + 2
+        } else {
+            base
+        },
         http2: base + 1,
         tcp: base + 2,
         admin: base + 3,
@@ -144,6 +153,11 @@ impl Peer {
                     .arg(directory.join("nginx.log"));
                 command
             }
+            System::Bare => {
+                let mut command = pinned(&core, &std::env::current_exe()?);
+                command.arg("proxy-bare").arg(ports.tcp.to_string());
+                command
+            }
         };
         let mut process = Process::start(command, &system.to_string())?;
         wait_for(
@@ -153,7 +167,7 @@ impl Peer {
         let pair = match system {
             System::Trireme => secure::start(system, proxy, directory, &ports, &core)?,
             System::Envoy => secure::start(system, envoy, directory, &ports, &core)?,
-            System::Haproxy | System::Nginx => Vec::new(),
+            System::Haproxy | System::Nginx | System::Bare => Vec::new(),
         };
         Ok(Peer {
             pair,
