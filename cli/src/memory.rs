@@ -7,12 +7,18 @@ use std::time::Duration;
 
 use mimalloc::MiMalloc;
 
-/// How often a program that runs for years gives back what only its start or a busy moment needed; it takes it a millisecond.
+/// How often an agent gives back what only its start or a busy moment needed; it takes it a millisecond.
 const EVERY: Duration = Duration::from_secs(10);
+/// A server does so after its start, and then seldom: it needs most of its code again at once, and the store waits meanwhile.
+const SERVER_EVERY: Duration = Duration::from_secs(600);
 
 pub async fn give_back() {
+    let mut pause = EVERY;
     loop {
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(pause).await;
+        if SERVES.load(Ordering::Relaxed) {
+            pause = SERVER_EVERY;
+        }
         trireme_container::let_go_of_code();
         // SAFETY: a plain call.
         unsafe { libc::malloc_trim(0) };

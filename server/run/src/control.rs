@@ -97,7 +97,7 @@ pub async fn run(
 }
 
 /// A panic is our own bug; the process must not go on half.
-fn resume_panic<T>(joined: Result<T, JoinError>) -> Option<T> {
+pub(crate) fn resume_panic<T>(joined: Result<T, JoinError>) -> Option<T> {
     match joined {
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         joined => joined.ok(),

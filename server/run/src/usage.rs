@@ -63,12 +63,7 @@ impl Measurement {
 
     /// What came out of the one that is under way; `None` at once while none is.
     pub async fn finished(&mut self) -> Option<Usage> {
-        match self.running.join_next().await? {
-            Ok(usage) => Some(usage),
-            // A panic is our own bug; the process must not go on half.
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            Err(_) => None,
-        }
+        crate::control::resume_panic(self.running.join_next().await?)
     }
 
     pub async fn stop(&mut self) {
