@@ -492,6 +492,23 @@ fn node_ports_serve_the_outside() {
     });
     let error = tried.unwrap().unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::TimedOut);
+    // The node and its pods have nowhere else to look.
+    for affinity in [Affinity::None, Affinity::ClientIp { timeout_s: 60 }] {
+        web.affinity = affinity;
+        two.one
+            .run(|| at_one.sync(&[at(&web, "10.42.0.0/24")]))
+            .unwrap();
+        for (address, port) in [("10.99.0.2", 30080), ("203.0.113.7", 80)] {
+            let seen = call(&two.a, address, port).unwrap();
+            assert_eq!(seen, ("d".into(), "10.42.0.2".into()));
+        }
+        let seen = call(&two.one.namespace, "10.99.0.2", 30080).unwrap();
+        assert_eq!(seen, ("d".into(), "10.99.0.2".into()));
+        let tried = run_in(&two.outside, || {
+            TcpStream::connect_timeout(&address, Duration::from_millis(200))
+        });
+        assert!(tried.unwrap().is_err());
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::table::{Chain, Draw, Lookup};
+use super::table::{Chain, Clients, Draw, Lookup};
 use super::{Affinity, Endpoint, Protocol, ServiceRule};
 use crate::{Address, Cidr};
 
@@ -107,7 +107,7 @@ pub(super) struct Desired<A> {
 struct Choice<'a, A> {
     among: &'a [Endpoint<A>],
     draw: Draw,
-    masquerade: bool,
+    clients: Clients,
     /// Where there is none.
     nobody: Chain,
 }
@@ -136,7 +136,7 @@ impl<A: Address> Desired<A> {
                 Affinity::None => Draw::Random,
                 Affinity::ClientIp { timeout_s } => Draw::Sticky { timeout_s },
             },
-            masquerade: false,
+            clients: Clients::All,
             // Nobody in the cluster is refused for where he is: no local
             // endpoint means the packet is dropped, as Kubernetes has it.
             nobody: if all.is_empty() {
@@ -145,9 +145,15 @@ impl<A: Address> Desired<A> {
                 Chain::Discard
             },
         };
+        let (among, clients) = match (rule.external_local, local.as_slice()) {
+            (false, _) => (all, Clients::Masqueraded),
+            // No load balancer stands between this node's own and the address, that could take them to another node.
+            (true, []) => (all, Clients::Own),
+            (true, local) => (local, Clients::All),
+        };
         let outside = Choice {
-            among: if rule.external_local { &local } else { all },
-            masquerade: !rule.external_local,
+            among,
+            clients,
             ..inside
         };
         let front = |address: Option<A>, port: u16| Front {
@@ -199,7 +205,7 @@ impl<A: Address> Desired<A> {
                     None => Lookup::NodePort,
                 },
                 draw: choice.draw,
-                masquerade: choice.masquerade,
+                clients: choice.clients,
                 count,
             },
         };

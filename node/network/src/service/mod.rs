@@ -117,7 +117,7 @@ pub struct ServiceRule<A = Ipv4Addr> {
     pub kept_endpoints: Vec<Endpoint<A>>,
     pub affinity: Affinity,
     /// `externalTrafficPolicy: Local`: from outside only to this node's
-    /// endpoints, keeping the client's address.
+    /// endpoints, keeping the client's address. Where it has none, the node and its pods reach those of others.
     pub external_local: bool,
     /// `internalTrafficPolicy: Local`.
     pub internal_local: bool,

@@ -47,6 +47,17 @@ pub(super) enum Draw {
     },
 }
 
+/// Who is led on, and under which address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Clients {
+    /// All, under their own.
+    All,
+    /// All, under this node's.
+    Masqueraded,
+    /// This node and its pods; others' packets are dropped.
+    Own,
+}
+
 /// A chain that map elements lead to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Chain {
@@ -55,7 +66,7 @@ pub(super) enum Chain {
     Pick {
         lookup: Lookup,
         draw: Draw,
-        masquerade: bool,
+        clients: Clients,
         count: u32,
     },
 }
@@ -68,15 +79,17 @@ impl fmt::Display for Chain {
             Chain::Pick {
                 lookup,
                 draw,
-                masquerade,
+                clients,
                 count,
             } => {
                 if *lookup == Lookup::NodePort {
                     formatter.write_str("node_port_")?;
                 }
-                if *masquerade {
-                    formatter.write_str("masquerade_")?;
-                }
+                formatter.write_str(match clients {
+                    Clients::All => "",
+                    Clients::Masqueraded => "masquerade_",
+                    Clients::Own => "own_",
+                })?;
                 match draw {
                     Draw::Random => write!(formatter, "random_{count}"),
                     Draw::Sticky { timeout_s } => {
@@ -96,13 +109,15 @@ impl Chain {
             Chain::Pick {
                 lookup,
                 draw,
-                masquerade,
+                clients,
                 count,
             } => {
-                let mark = if *masquerade {
-                    format!("meta mark set meta mark | {MASQUERADE_MARK} ")
-                } else {
-                    String::new()
+                let (first, mark) = match clients {
+                    Clients::All => ("", String::new()),
+                    Clients::Masqueraded => {
+                        ("", format!("meta mark set meta mark | {MASQUERADE_MARK} "))
+                    }
+                    Clients::Own => ("jump own_clients\n\t\t", String::new()),
                 };
                 let (front, endpoints, draws, marked) = match lookup {
                     Lookup::Address => (
@@ -120,7 +135,7 @@ impl Chain {
                 };
                 let Draw::Sticky { timeout_s } = draw else {
                     return format!(
-                        "{mark}dnat ip to {front} . numgen random mod {count} map @{endpoints}"
+                        "{first}{mark}dnat ip to {front} . numgen random mod {count} map @{endpoints}"
                     );
                 };
                 // A rule ends where it finds nothing, and the next one goes on.
@@ -130,7 +145,7 @@ impl Chain {
                 // Who was forgotten meets anybody, as who is new does.
                 let number = format!("numgen random mod {count}");
                 let rules = [
-                    format!("{mark}ct mark set {CLIENT} map @{AFFINITY} {keep} {go}"),
+                    format!("{first}{mark}ct mark set {CLIENT} map @{AFFINITY} {keep} {go}"),
                     // Met last is one that is gone.
                     format!("delete @{AFFINITY} {{ {CLIENT} : ct mark }}"),
                     format!("{mark}ct mark set {front} . {number} map @{draws} {keep} {go}"),
@@ -146,12 +161,12 @@ impl Chain {
 /// Up to how many endpoints there are chains, by what else tells chains apart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Chains {
-    ceilings: BTreeMap<(Lookup, Draw, bool), u32>,
+    ceilings: BTreeMap<(Lookup, Draw, Clients), u32>,
 }
 
 /// Chains made for a start: few services have more endpoints, and sixteen
 /// chains of each kind take the kernel no measurable time. Those for clients
-/// that stick are made when a service asks for them.
+/// that stick, and for this node's own, are made when a service asks for them.
 const LEAST_CEILING: u32 = 16;
 
 impl Chains {
@@ -160,20 +175,20 @@ impl Chains {
     pub fn for_all(needed: impl IntoIterator<Item = Chain>) -> Chains {
         let mut ceilings = BTreeMap::new();
         for lookup in [Lookup::Address, Lookup::NodePort] {
-            for masquerade in [false, true] {
-                ceilings.insert((lookup, Draw::Random, masquerade), LEAST_CEILING);
+            for clients in [Clients::All, Clients::Masqueraded] {
+                ceilings.insert((lookup, Draw::Random, clients), LEAST_CEILING);
             }
         }
         for chain in needed {
             if let Chain::Pick {
                 lookup,
                 draw,
-                masquerade,
+                clients,
                 count,
             } = chain
             {
                 let ceiling = ceilings
-                    .entry((lookup, draw, masquerade))
+                    .entry((lookup, draw, clients))
                     .or_insert(LEAST_CEILING);
                 *ceiling = (*ceiling).max(count.checked_next_power_of_two().unwrap_or(count));
             }
@@ -192,11 +207,11 @@ impl Chains {
     fn iter(&self) -> impl Iterator<Item = Chain> {
         self.ceilings
             .iter()
-            .flat_map(|((lookup, draw, masquerade), ceiling)| {
+            .flat_map(|((lookup, draw, clients), ceiling)| {
                 (1..=*ceiling).map(|count| Chain::Pick {
                     lookup: *lookup,
                     draw: *draw,
-                    masquerade: *masquerade,
+                    clients: *clients,
                     count,
                 })
             })
@@ -299,6 +314,14 @@ pub(super) fn script<A: Address>(
     }
     script.push_str("\t}\n");
     let guarded = write_guards(&mut script, guards);
+    // The node may speak from an address to which others know no way back.
+    let _ = write!(
+        script,
+        "\tchain own_clients {{
+\t\tfib saddr type local meta mark set meta mark | {MASQUERADE_MARK} return
+\t\tip saddr != {pod_cidr} drop
+\t}}\n"
+    );
     write_chain(&mut script, &Chain::Refuse);
     write_chain(&mut script, &Chain::Discard);
     for chain in chains.iter() {
