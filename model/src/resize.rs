@@ -80,7 +80,7 @@ pub fn faults(new: &Value, old: &Value) -> Vec<FieldError> {
     }
     let mut errors = Vec::new();
     metadata::update(kinds::POD, new, old, &mut errors);
-    kinds::POD.rules().check(new, &mut errors);
+    crate::validate::further_faults(kinds::POD, new, old, &mut errors);
     let (after, before) = (&new["spec"], &old["spec"]);
     for list in LISTS {
         let (after, before) = (items(&after[list]), items(&before[list]));

@@ -70,6 +70,16 @@ pub fn judge(kind: &Kind, new: &Value, old: Option<&Value>) -> (Vec<FieldError>,
     (errors, warnings)
 }
 
+/// Faults of what is in a changed object, but for those that it was stored with.
+pub(crate) fn further_faults(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
+    let (mut found, mut known) = (Errors::new(), Errors::new());
+    kind.rules().check(new, &mut found);
+    if !found.is_empty() {
+        kind.rules().check(old, &mut known);
+    }
+    errors.extend(found.into_iter().filter(|error| !known.contains(error)));
+}
+
 /// Faults by the kind's table: in the status, or beside it.
 fn forms(kind: &Kind, of_status: bool, object: &Value, errors: &mut Errors) {
     let all = kind.rules().forms().iter();
@@ -115,7 +125,7 @@ pub fn ephemeral_containers_update(new: &Value, old: &Value) -> Vec<FieldError> 
     }
     let mut errors = Errors::new();
     metadata::update(kinds::POD, new, old, &mut errors);
-    kinds::POD.rules().check(new, &mut errors);
+    further_faults(kinds::POD, new, old, &mut errors);
     pod::ephemeral_update(new, old, &mut errors);
     errors
 }

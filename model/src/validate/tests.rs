@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::status_update;
+use super::{ephemeral_containers_update, status_update};
 use crate::kinds::{JOB, Kind, NAMESPACE, POD, STATEFUL_SET};
 
 fn judged(kind: &Kind, spec: Value, cases: &[(Value, &str)]) {
@@ -97,4 +97,19 @@ fn counts_and_phases_fit() {
         (json!({"phase": "Terminating"}), "status.Phase"),
     ];
     judged(NAMESPACE, json!({}), &phases);
+}
+
+#[test]
+fn a_pod_that_was_stored_with_a_fault_can_be_looked_into() {
+    let pod = |visitors: Value| {
+        let spec = json!({"preemptionPolicy": "", "containers": [{"name": "a", "image": "a:1"}], "ephemeralContainers": visitors});
+        let mut pod = json!({"metadata": {"name": "a"}, "spec": spec});
+        crate::defaults::apply(POD, &mut pod);
+        pod
+    };
+    let faults = |name: &str| {
+        let visited = pod(json!([{"name": name, "image": "a:1"}]));
+        ephemeral_containers_update(&visited, &pod(json!([]))).len()
+    };
+    assert_eq!([faults("look"), faults("Look")], [0, 1]);
 }

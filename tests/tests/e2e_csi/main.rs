@@ -273,7 +273,23 @@ impl Stand {
     }
 
     fn outlives_its_agent(&self, node: &str) -> Result<()> {
+        // As if the driver had called its node otherwise before. An entry does not change, so it goes first.
+        let drivers =
+            || anyhow::Ok(self.kubectl.json(&["get", "csinode", node])?["spec"]["drivers"].take());
+        let said = drivers()?;
+        let mut former = said.clone();
+        former[0]["nodeID"] = "former".into();
+        for drivers in [json!([]), former] {
+            let patch = json!({"spec": {"drivers": drivers}}).to_string();
+            self.kubectl
+                .ok(&["patch", "csinode", node, "--type=merge", "-p", &patch])?;
+        }
         self.cluster.replace(node, &trireme()?, Signal::SIGKILL)?;
+        eventually("the node says what its driver says", PATIENCE, || {
+            let found = drivers()?;
+            ensure!(found == said, "{found}");
+            Ok(())
+        })?;
         self.pod("third", Some(node), &claimed())?;
         self.wrote("third")?;
         let names = self
