@@ -113,7 +113,8 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     };
     let renewals = until_interrupted(measure_renewals(&options)).await?;
     table::print(report.as_ref(), &renewals, options.json);
-    renewals.narrow.check()
+    renewals.narrow.check()?;
+    renewals.wide.check()
 }
 
 /// A program that is built with this one.

@@ -68,15 +68,12 @@ fn print_renewals(report: &renewal::Report) {
         "\n{:<43} workloads  CPU s of servers  of clients  limit",
         format!("1,000 certificates renewed, {} services", report.services)
     );
-    let limit = format!(
-        "servers {} s: {}",
-        renewal::LIMIT.as_secs(),
-        holds(report.narrow.check().is_ok())
-    );
-    for (name, renewals, limit) in [
-        ("told of 5 services (Sidecar)", &report.narrow, &*limit),
-        ("told of all", &report.wide, "-"),
+    for (name, renewals) in [
+        ("told of 5 services (Sidecar)", &report.narrow),
+        ("told of all", &report.wide),
     ] {
+        let verdict = holds(renewals.check().is_ok());
+        let limit = format!("servers {} s: {verdict}", renewal::LIMIT.as_secs());
         println!(
             "{name:<43} {:>9} {:>17.2} {:>11.2}  {limit}",
             renewals.workloads,

@@ -241,7 +241,7 @@ impl Subscription {
                 let all = view.all(self.kind).filter(|_| self.wildcard);
                 let mut names: BTreeSet<&Arc<str>> = self.names.iter().chain(&self.due).collect();
                 if let Some(all) = &all {
-                    names.extend(all.keys().chain(self.held.keys()));
+                    self.differing(all, &mut names);
                 }
                 for name in names {
                     self.compare(name, view, &mut change);
@@ -252,6 +252,21 @@ impl Subscription {
             change.removed.append(&mut change.withdrawn);
         }
         change
+    }
+
+    /// Adds the names under which the client holds something else than there is. Both are in order, so none is looked up.
+    fn differing<'a>(&'a self, all: &'a Resources, names: &mut BTreeSet<&'a Arc<str>>) {
+        let mut held = self.held.iter().peekable();
+        for (name, now) in all {
+            while let Some((gone, _)) = held.next_if(|(other, _)| *other < name) {
+                names.insert(gone);
+            }
+            match held.next_if(|(other, _)| *other == name) {
+                Some((_, Held::Present(version, _))) if *version == now.version => {}
+                _ => drop(names.insert(name)),
+            }
+        }
+        names.extend(held.map(|(gone, _)| gone));
     }
 
     fn compare(&self, name: &Arc<str>, view: &mut dyn View, change: &mut Change) {
@@ -440,35 +455,37 @@ impl Subscription {
     }
 
     fn hold(&mut self, name: Arc<str>, held: Held) {
-        let refused = self.refused.contains(&name);
-        let nack = self.nack.clone().filter(|_| refused);
-        self.forget(&name);
-        if refused && matches!(held, Held::Present(..)) {
-            // Sent again: it stands until the client accepts it.
-            self.refused.insert(name.clone());
-            self.nack = nack;
+        match held {
+            // What was refused and is sent again stands until the client accepts it.
+            Held::Present(version, _) => {
+                self.digest = self.digest.wrapping_add(digest(&name, version));
+                self.count += 1;
+            }
+            Held::Absent => self.no_longer_refused(&name),
         }
-        if let Held::Present(version, _) = held {
-            self.digest = self.digest.wrapping_add(digest(&name, version));
-            self.count += 1;
+        if let Some(before) = self.held.insert(name.clone(), held) {
+            self.uncount(&name, &before);
         }
-        self.held.insert(name, held);
     }
 
     /// Whether it was held.
     fn forget(&mut self, name: &str) -> bool {
-        // What is no longer there is no longer refused.
+        self.no_longer_refused(name);
+        let before = self.held.remove(name);
+        before.inspect(|it| self.uncount(name, it)).is_some()
+    }
+
+    /// What is no longer there is no longer refused.
+    fn no_longer_refused(&mut self, name: &str) {
         if self.refused.remove(name) && self.refused.is_empty() {
             self.nack = None;
         }
-        match self.held.remove(name) {
-            Some(Held::Present(version, _)) => {
-                self.digest = self.digest.wrapping_sub(digest(name, version));
-                self.count -= 1;
-                true
-            }
-            Some(Held::Absent) => true,
-            None => false,
+    }
+
+    fn uncount(&mut self, name: &str, held: &Held) {
+        if let Held::Present(version, _) = held {
+            self.digest = self.digest.wrapping_sub(digest(name, *version));
+            self.count -= 1;
         }
     }
 }
