@@ -38,6 +38,8 @@ pub(crate) struct Bound {
     pub kind: &'static Kind,
     pub name: String,
     pub uid: String,
+    /// Of a pod that has a node: the claim that names it. The token tells of that node, and does not die with it.
+    pub node: Option<Value>,
 }
 
 /// Kinds that tokens are bound to, by the names of their claims.
@@ -120,6 +122,9 @@ impl TokenKey {
         });
         if let Some(bound) = &grant.bound {
             private[bound.claim()] = json!({ "name": bound.name, "uid": bound.uid });
+            if let Some(node) = &bound.node {
+                private["node"] = node.clone();
+            }
         }
         let claims = json!({
             "aud": grant.audiences,
@@ -170,6 +175,7 @@ impl TokenKey {
         Some(Claims {
             private: claims.get("kubernetes.io")?.clone(),
             audiences: claims["aud"].clone(),
+            id: claims["jti"].as_str().map(str::to_owned),
         })
     }
 }
@@ -178,6 +184,7 @@ impl TokenKey {
 pub(crate) struct Claims {
     private: Value,
     audiences: Value,
+    id: Option<String>,
 }
 
 impl Claims {
@@ -202,19 +209,30 @@ impl Claims {
             return None;
         }
         let mut identity = Identity::of_service_account(&namespace, &name, &uid);
+        let mut tell = |what: &str, value: String| {
+            let key = format!("authentication.kubernetes.io/{what}");
+            identity.extra.insert(key, vec![value]);
+        };
+        if let Some(id) = &self.id {
+            tell("credential-id", format!("JTI={id}"));
+        }
         for (claim, kind) in BOUND {
             let Some(bound) = private.get(claim) else {
                 continue;
             };
-            let (name, uid) = (text(bound, "name")?, text(bound, "uid")?);
-            let stored = store.read_value(&kind.key(&namespace, &name)).ok()??;
-            if meta::uid(&stored) != uid {
-                return None;
+            let (name, uid) = (text(bound, "name")?, text(bound, "uid"));
+            let is_pods_node = *kind == *NODE && private.get("pod").is_some();
+            if !is_pods_node {
+                let stored = store.read_value(&kind.key(&namespace, &name)).ok()??;
+                if Some(meta::uid(&stored)) != uid.as_deref() {
+                    return None;
+                }
             }
             if *kind != *SECRET {
-                let extra = |what: &str| format!("authentication.kubernetes.io/{claim}-{what}");
-                identity.extra.insert(extra("name"), vec![name]);
-                identity.extra.insert(extra("uid"), vec![uid]);
+                tell(&format!("{claim}-name"), name);
+                if let Some(uid) = uid {
+                    tell(&format!("{claim}-uid"), uid);
+                }
             }
         }
         Some(identity)

@@ -164,10 +164,11 @@ fn bound(caller: &Caller<'_>, target: &Target, spec: &Value) -> Result<Option<Bo
         );
         return Err(Status::conflict(kind, name, &why));
     }
-    let bound = Bound {
+    let mut bound = Bound {
         kind,
         name: name.to_owned(),
         uid: meta::uid(&object).to_owned(),
+        node: None,
     };
     if *kind != *POD {
         return Ok(Some(bound));
@@ -192,5 +193,18 @@ fn bound(caller: &Caller<'_>, target: &Target, spec: &Value) -> Result<Option<Bo
             format!("node {node:?} requested a token bound to a pod scheduled on a different node");
         return Err(Status::forbidden(&target.kind, &target.name, &why));
     }
+    bound.node = node_claim(caller, of("nodeName"))?;
     Ok(Some(bound))
+}
+
+/// What a token says of its pod's node, if the pod has one: the name, and the uid while such a node is registered.
+fn node_claim(caller: &Caller<'_>, name: &str) -> Result<Option<Value>, Status> {
+    if name.is_empty() {
+        return Ok(None);
+    }
+    let mut claim = json!({ "name": name });
+    if let Some(node) = caller.api.store.read_value(&NODE.key("", name))? {
+        claim["uid"] = meta::uid(&node).into();
+    }
+    Ok(Some(claim))
 }

@@ -330,3 +330,44 @@ async fn a_token_lasts_as_long_as_what_it_is_bound_to() {
         assert_eq!(who().await, 401);
     }
 }
+
+#[tokio::test]
+async fn a_pods_token_tells_of_its_node_and_outlasts_it() {
+    let cluster = Cluster::start().await;
+    let accounts = "/api/v1/namespaces/default/serviceaccounts";
+    let account = json!({"metadata": {"name": "default"}});
+    cluster.call("POST", accounts, account).await.ok();
+    let node = json!({"metadata": {"name": "n"}});
+    let node = cluster.call("POST", "/api/v1/nodes", node).await.ok();
+    let mut placed = pod("p");
+    placed["spec"]["nodeName"] = "n".into();
+    cluster.call("POST", PODS, placed).await.ok();
+    let issue = async || {
+        let spec = json!({"boundObjectRef": {"kind": "Pod", "apiVersion": "v1", "name": "p"}});
+        let path = format!("{accounts}/default/token");
+        cluster
+            .call("POST", &path, json!({"spec": spec}))
+            .await
+            .ok()["status"]["token"]
+            .take()
+    };
+    let told = async |token: &Value| {
+        let path = "/apis/authentication.k8s.io/v1/tokenreviews";
+        let review = json!({"spec": {"token": token}});
+        let review = cluster.call("POST", path, review).await.ok();
+        let extra = &review["status"]["user"]["extra"];
+        ["node-name", "node-uid", "credential-id"]
+            .map(|key| extra[format!("authentication.kubernetes.io/{key}")][0].clone())
+    };
+    let first = issue().await;
+    cluster
+        .call("DELETE", "/api/v1/nodes/n", Value::Null)
+        .await
+        .ok();
+    let [name, uid, id] = told(&first).await;
+    assert_eq!((&name, &uid), (&json!("n"), &node["metadata"]["uid"]));
+    assert!(id.as_str().unwrap().starts_with("JTI="), "{id}");
+    let [name, uid, other_id] = told(&issue().await).await;
+    assert_eq!((name, uid), (json!("n"), Value::Null));
+    assert_ne!(id, other_id);
+}
