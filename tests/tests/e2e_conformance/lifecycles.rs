@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use crate::objects::{Objects, STRATEGIC, holds, labelled, name, text, until};
+use crate::objects::{Objects, STRATEGIC, holds, labelled, name, until};
 use crate::{Case, Scene};
 
 pub const CASES: &[Case] = &[
@@ -12,10 +12,6 @@ pub const CASES: &[Case] = &[
         node,
     ),
     ("ConfigMap should update ConfigMap successfully", config_map),
-    (
-        "ServiceAccounts should create a serviceAccountToken and ensure a successful TokenReview",
-        token,
-    ),
 ];
 
 /// Patches a label in, and finds the object by it. Answers the selector.
@@ -87,22 +83,4 @@ fn config_map(scene: &Scene) -> Result<()> {
     let read = maps.get("settings")?;
     ensure!(read["data"] == data, "{read}");
     Ok(())
-}
-
-fn token(scene: &Scene) -> Result<()> {
-    let accounts = scene.core("ServiceAccount");
-    accounts.create(json!({"metadata": {"name": "robot"}}))?;
-    let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "metadata": {}, "spec": {}, "status": {}});
-    let issued = accounts.send("POST", "robot/token", request)?;
-    let reviews = scene.global("authentication.k8s.io/v1", "TokenReview");
-    let review = reviews.send(
-        "POST",
-        "",
-        json!({"spec": {"token": text(&issued["status"]["token"])}}),
-    )?;
-    let user = format!("system:serviceaccount:{}:robot", scene.namespace);
-    holds(
-        &review["status"],
-        &json!({"authenticated": true, "error": null, "user": {"username": user}}),
-    )
 }

@@ -4,6 +4,7 @@
 //! Requests are sent as Go's clients send them: as protobuf for the kinds that they know, else as JSON. All cases share one
 //! cluster and run at once, each in a namespace of its own. `TRIREME_CASES=text` runs those whose titles contain the text.
 
+mod accounts;
 mod devices;
 mod discovery;
 mod jobs;
@@ -17,6 +18,7 @@ mod policies;
 mod resizes;
 mod scene;
 mod storage;
+mod traffic;
 mod webhooks;
 mod wire;
 
@@ -43,8 +45,10 @@ fn what_conformance_has_come_to_require() -> Result<()> {
         jobs::CASES,
         resizes::CASES,
         pods::CASES,
+        traffic::CASES,
         network::CASES,
         lists::CASES,
+        accounts::CASES,
         lifecycles::CASES,
         policies::CASES,
         webhooks::CASES,
@@ -57,9 +61,10 @@ fn what_conformance_has_come_to_require() -> Result<()> {
 }
 
 #[test]
-#[ignore = "waits for the history to be forgotten"]
+#[ignore = "waits for the history to be forgotten, and for 500 writes one after the other"]
 fn what_conformance_has_come_to_require_and_takes_long() -> Result<()> {
-    run(lists::LONG_CASES, &[("TRIREME_HISTORY_SECONDS", "30")])
+    let areas = [pods::LONG_CASES, lists::LONG_CASES];
+    run(&areas.concat(), &[("TRIREME_HISTORY_SECONDS", "30")])
 }
 
 fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {

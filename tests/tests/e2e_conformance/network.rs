@@ -1,30 +1,14 @@
-//! Services, their Endpoints and EndpointSlices, and the objects that stand for their addresses.
-
-use std::collections::BTreeSet;
-use std::net::UdpSocket;
-use std::time::Duration;
+//! What the API holds of Services: their status, Endpoints and EndpointSlices, and the objects that stand for their addresses.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::objects::{
-    MERGE, Objects, STRATEGIC, among, holds, items, labelled, name, sees, text, until, with,
+    MERGE, Objects, STRATEGIC, among, holds, items, labelled, name, sees, until, with,
 };
 use crate::{Case, Scene};
 
 pub const CASES: &[Case] = &[
-    (
-        "Services should serve endpoints on same port and different protocols",
-        both_protocols,
-    ),
-    (
-        "EndpointSlice should support a Service with multiple ports specified in multiple EndpointSlices",
-        |scene| slices_by_hand(scene, [("one", 8090), ("one", 9090)]),
-    ),
-    (
-        "EndpointSlice should support a Service with multiple endpoint IPs specified in multiple EndpointSlices",
-        |scene| slices_by_hand(scene, [("one", 8090), ("two", 8090)]),
-    ),
     (
         "EndpointSlice should create Endpoints and EndpointSlices for Pods matching a Service",
         slices_of_pods,
@@ -46,6 +30,10 @@ pub const CASES: &[Case] = &[
         endpoints_by_hand,
     ),
     (
+        "Services should complete a service status lifecycle",
+        status,
+    ),
+    (
         "API Server should provide secure master service",
         own_service,
     ),
@@ -63,154 +51,18 @@ pub const CASES: &[Case] = &[
     ),
 ];
 
-/// After this a datagram counts as lost; where that is wrong, the next look shows it.
-const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(500);
-
-fn slices<'a>(scene: &'a Scene) -> Objects<'a> {
+pub fn slices<'a>(scene: &'a Scene) -> Objects<'a> {
     scene.local("discovery.k8s.io/v1", "EndpointSlice")
 }
 
-fn of_service(service: &str) -> String {
+pub fn of_service(service: &str) -> String {
     format!("kubernetes.io/service-name={service}")
 }
 
-fn service(scene: &Scene, name: &str, spec: Value) -> Result<Value> {
+pub fn service(scene: &Scene, name: &str, spec: Value) -> Result<Value> {
     scene
         .core("Service")
         .create(json!({"metadata": {"name": name}, "spec": spec}))
-}
-
-/// Answers HTTP at these ports with its name and the port.
-fn server(scene: &Scene, name: &str, ports: &[u16]) -> Value {
-    let serve = |port| {
-        format!(
-            "busybox mkdir /tmp/{port}; echo {name}:{port} > /tmp/{port}/index.html; httpd -p {port} -h /tmp/{port}; "
-        )
-    };
-    let script = ports.iter().map(serve).collect::<String>() + crate::scene::IDLE;
-    scene.pod(name, json!({"command": ["/bin/sh", "-c", script]}))
-}
-
-/// What the pod `client` is answered at a port of a Service.
-fn fetch(scene: &Scene, service: &Value, port: u16) -> Result<String> {
-    let address = text(&service["spec"]["clusterIP"]);
-    let script = format!("echo -e 'GET / HTTP/1.0\\r\\n\\r' | nc -w 2 {address} {port}");
-    let answer = scene.exec("client", "main", &script)?;
-    Ok(answer.lines().last().unwrap_or_default().to_owned())
-}
-
-fn is_answered(scene: &Scene, service: &Value, port: u16, wanted: &str) -> Result<()> {
-    until(&format!("port {port} leads to {wanted}"), &|| {
-        let answer = fetch(scene, service, port)?;
-        ensure!(answer == wanted, "{answer}");
-        Ok(())
-    })
-}
-
-/// The Service's ports 80 and 81 lead to these pods and ports, each by a slice of its own.
-fn slices_by_hand(scene: &Scene, targets: [(&str, u16); 2]) -> Result<()> {
-    let ports = [("first", 80), ("second", 81)];
-    let spec = json!({"ports": ports.map(|(name, port)| json!({"name": name, "port": port, "protocol": "TCP"}))});
-    let service = service(scene, "by-hand", spec)?;
-    for pod in BTreeSet::from(targets.map(|(pod, _)| pod)) {
-        scene
-            .core("Pod")
-            .create(server(scene, pod, &[8090, 9090]))?;
-    }
-    scene.start(scene.pod("client", json!({})))?;
-    let labels = json!({"kubernetes.io/service-name": "by-hand", "endpointslice.kubernetes.io/managed-by": "a-person"});
-    for ((name, port), (pod, target)) in ports.into_iter().zip(targets) {
-        let endpoint = json!({"addresses": [scene.ready(pod)?["status"]["podIP"]], "conditions": {"ready": true}});
-        slices(scene).create(
-            json!({"metadata": {"generateName": "part", "labels": labels}, "addressType": "IPv4",
-            "endpoints": [endpoint], "ports": [{"name": name, "port": target, "protocol": "TCP"}]}),
-        )?;
-        is_answered(scene, &service, port, &format!("{pod}:{target}"))?;
-    }
-    is_answered(
-        scene,
-        &service,
-        80,
-        &format!("{}:{}", targets[0].0, targets[0].1),
-    )
-}
-
-/// A socket in the network of a pod: busybox has no program for datagrams.
-fn socket_in(pod: &Value, port: u16) -> Result<UdpSocket> {
-    let id = text(&pod["status"]["containerStatuses"][0]["containerID"]);
-    let id = id.split_once("://").context("no container")?.1;
-    let is_its = |process: &std::path::PathBuf| {
-        let read = |file: &str| std::fs::read_to_string(process.join(file)).unwrap_or_default();
-        read("cgroup").contains(id) && read("comm") == "sleep\n"
-    };
-    let process = until("the container's process", &|| {
-        let mut processes = std::fs::read_dir("/proc")?.flatten().map(|it| it.path());
-        processes.find(is_its).context("there is none")
-    })?;
-    let socket = trireme_network::run_in(&process.join("ns/net"), || {
-        UdpSocket::bind(("0.0.0.0", port))
-    })??;
-    socket.set_read_timeout(Some(DATAGRAM_TIMEOUT))?;
-    Ok(socket)
-}
-
-fn both_protocols(scene: &Scene) -> Result<()> {
-    let [tcp, udp] = ["TCP", "UDP"]
-        .map(|it| json!({"name": it.to_lowercase(), "port": 80, "targetPort": 80, "protocol": it}));
-    let service = service(
-        scene,
-        "both",
-        json!({"selector": {"serves": "both"}, "ports": [tcp, udp]}),
-    )?;
-    scene.core("Pod").create(scene.pod("client", json!({})))?;
-    let pod = scene.start(with(
-        server(scene, "one", &[80]),
-        json!({"metadata": {"labels": {"serves": "both"}}}),
-    ))?;
-    until("the slice has both ports", &|| {
-        let listed = json!(slices(scene).list(&of_service("both"))?);
-        let slice = among(
-            &listed,
-            &json!({"endpoints": [{"targetRef": {"name": "one"}}]}),
-        )?;
-        among(
-            &slice["ports"],
-            &json!({"name": "tcp", "protocol": "TCP", "port": 80}),
-        )?;
-        among(
-            &slice["ports"],
-            &json!({"name": "udp", "protocol": "UDP", "port": 80}),
-        )
-        .map(drop)
-    })?;
-    let (listener, client) = (socket_in(&pod, 80)?, scene.ready("client")?);
-    // From a new port each time, as a new program would send it.
-    let datagram = || -> Result<bool> {
-        let socket = socket_in(&client, 0)?;
-        socket.send_to(b"there", (text(&service["spec"]["clusterIP"]), 80))?;
-        while let Ok((_, sender)) = listener.recv_from(&mut [0; 8]) {
-            listener.send_to(b"back", sender)?;
-            if socket.recv(&mut [0; 8]).is_ok() {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    };
-    for ports in [json!([tcp, udp]), json!([tcp]), json!([udp])] {
-        scene
-            .core("Service")
-            .set("both", &json!({"spec": {"ports": ports}}))?;
-        let wanted = [&tcp, &udp].map(|port| items(&ports).contains(port));
-        until(&format!("{ports} alone are served"), &|| {
-            let found = [
-                fetch(scene, &service, 80).is_ok_and(|it| it == "one:80"),
-                datagram()?,
-            ];
-            ensure!(found == wanted, "TCP and UDP pass: {found:?}");
-            Ok(())
-        })?;
-    }
-    Ok(())
 }
 
 /// A Service's name, and the pods and ports that it must lead to.
@@ -355,6 +207,31 @@ fn endpoints_by_hand(scene: &Scene) -> Result<()> {
     endpoints.delete(&labelled(selector))?;
     sees(&mut watch, "DELETED", &stage("patched"))?;
     endpoints.lacks("own")
+}
+
+/// Of a load balancer that is somebody else's. A condition of a Service may lack its time.
+fn status(scene: &Scene) -> Result<()> {
+    let services = scene.core("Service");
+    let mut watch = services.watch_on("")?;
+    let spec = json!({"type": "LoadBalancer", "loadBalancerClass": "example.com/other", "ports": [{"name": "http", "port": 80}]});
+    let made = service(scene, "balanced", spec)?;
+    sees(&mut watch, "ADDED", &json!({}))?;
+    holds(
+        &services.dynamic().get("balanced/status")?,
+        &json!({"kind": "Service"}),
+    )?;
+    let address = json!({"metadata": {"annotations": {"seen": "true"}}, "status": {"loadBalancer": {"ingress": [{"ip": "203.0.113.1"}]}}});
+    services.amend(&made, "/status", MERGE, &address)?;
+    sees(&mut watch, "MODIFIED", &address)?;
+    let own = json!({"status": {"conditions": [{"type": "Reviewed", "status": "True", "reason": "Said", "message": "by a client"}]}});
+    services.set("balanced/status", &own)?;
+    sees(&mut watch, "MODIFIED", &with(address, own))?;
+    // As Go writes a Service that has nothing but a label.
+    let label = json!({"metadata": {"labels": {"stage": "patched"}}, "spec": {}, "status": {"loadBalancer": {}}});
+    services.amend(&made, "", STRATEGIC, &label)?;
+    sees(&mut watch, "MODIFIED", &label)?;
+    services.delete("balanced")?;
+    sees(&mut watch, "DELETED", &label).map(drop)
 }
 
 fn in_default(objects: Objects<'_>) -> Objects<'_> {

@@ -10,10 +10,6 @@ use crate::{Case, Scene};
 
 pub const CASES: &[Case] = &[
     (
-        "Pods Extended (pod generation) Pod Generation issue 500 podspec updates and verify generation and observedGeneration eventually converge",
-        many_generations,
-    ),
-    (
         "Pods Extended (pod generation) Pod Generation pod generation should start at 1 and increment per update",
         generations,
     ),
@@ -46,6 +42,11 @@ pub const CASES: &[Case] = &[
         |scene| prefixes(scene, "Secret", "secretRef", |value| STANDARD.encode(value)),
     ),
 ];
+
+pub const LONG_CASES: &[Case] = &[(
+    "Pods Extended (pod generation) Pod Generation issue 500 podspec updates and verify generation and observedGeneration eventually converge",
+    many_generations,
+)];
 
 const FINALIZER: &str = "example.com/held";
 

@@ -1,0 +1,89 @@
+//! Tokens of service accounts, and what a review says of them.
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+
+use crate::objects::{among, holds, items, text, with};
+use crate::{Case, Scene};
+
+pub const CASES: &[Case] = &[
+    (
+        "ServiceAccounts should mount an API token into pods",
+        mounted,
+    ),
+    (
+        "ServiceAccounts should create a serviceAccountToken and ensure a successful TokenReview",
+        requested,
+    ),
+];
+
+const ACCOUNT: &str = "robot";
+
+/// Who shows this token, which must be one of the account.
+fn user_of(scene: &Scene, token: &str) -> Result<Value> {
+    let reviews = scene.global("authentication.k8s.io/v1", "TokenReview");
+    let mut review = reviews.send("POST", "", json!({"spec": {"token": token}}))?;
+    let name = format!("system:serviceaccount:{}:{ACCOUNT}", scene.namespace);
+    holds(
+        &review["status"],
+        &json!({"authenticated": true, "error": null, "user": {"username": name}}),
+    )?;
+    Ok(review["status"]["user"].take())
+}
+
+fn requested(scene: &Scene) -> Result<()> {
+    let accounts = scene.core("ServiceAccount");
+    accounts.create(json!({"metadata": {"name": ACCOUNT}}))?;
+    let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "metadata": {}, "spec": {}, "status": {}});
+    let issued = accounts.send("POST", &format!("{ACCOUNT}/token"), request)?;
+    user_of(scene, text(&issued["status"]["token"])).map(drop)
+}
+
+/// A pod's token tells which one it is, and of which pod on which node.
+fn mounted(scene: &Scene) -> Result<()> {
+    scene
+        .core("ServiceAccount")
+        .create(json!({"metadata": {"name": ACCOUNT}}))?;
+    let pod = scene.start(with(
+        scene.pod("bearer", json!({})),
+        json!({"spec": {"serviceAccountName": ACCOUNT}}),
+    ))?;
+    let read = |file: &str| {
+        scene.exec(
+            "bearer",
+            "main",
+            &format!("cat /var/run/secrets/kubernetes.io/serviceaccount/{file}"),
+        )
+    };
+    holds(
+        &scene.core("ConfigMap").get("kube-root-ca.crt")?["data"],
+        &json!({"ca.crt": read("ca.crt")?}),
+    )?;
+    holds(&pod["metadata"], &json!({"namespace": read("namespace")?}))?;
+    let user = user_of(scene, &read("token")?)?;
+    for group in [
+        "authenticated",
+        "serviceaccounts",
+        &format!("serviceaccounts:{}", scene.namespace),
+    ] {
+        among(&user["groups"], &json!(format!("system:{group}")))?;
+    }
+    let extra = |key: &str| items(&user["extra"][format!("authentication.kubernetes.io/{key}")]);
+    ensure!(
+        matches!(extra("credential-id"), [id] if text(id).starts_with("JTI=")),
+        "the token has no id: {user}"
+    );
+    let node = scene
+        .global("v1", "Node")
+        .get(text(&pod["spec"]["nodeName"]))?;
+    for (what, object) in [("pod", &pod), ("node", &node)] {
+        for field in ["name", "uid"] {
+            let key = format!("{what}-{field}");
+            ensure!(
+                extra(&key) == [object["metadata"][field].clone()],
+                "{key} of {user}"
+            );
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,297 @@
+//! Connections and datagrams from a pod through Services, and the slices that they go by.
+
+use std::collections::BTreeSet;
+use std::net::UdpSocket;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use crate::network::{of_service, service, slices};
+use crate::objects::{holds, items, text, until, with};
+use crate::{Case, Scene};
+
+pub const CASES: &[Case] = &[
+    (
+        "Services should serve endpoints on same port and different protocols",
+        both_protocols,
+    ),
+    (
+        "EndpointSlice should support a Service with multiple ports specified in multiple EndpointSlices",
+        |scene| slices_by_hand(scene, [("one", 8090), ("one", 9090)]),
+    ),
+    (
+        "EndpointSlice should support a Service with multiple endpoint IPs specified in multiple EndpointSlices",
+        |scene| slices_by_hand(scene, [("one", 8090), ("two", 8090)]),
+    ),
+    ("Services should serve a basic endpoint from pods", one_port),
+    (
+        "Services should serve multiport endpoints from pods",
+        named_ports,
+    ),
+    (
+        "Services should have session affinity work for service with type clusterIP",
+        |scene| affinity(scene, "ClusterIP", &["ClientIP"]),
+    ),
+    (
+        "Services should have session affinity work for NodePort service",
+        |scene| affinity(scene, "NodePort", &["ClientIP"]),
+    ),
+    (
+        "Services should be able to switch session affinity for service with type clusterIP",
+        |scene| affinity(scene, "ClusterIP", &["None", "ClientIP"]),
+    ),
+    (
+        "Services should be able to switch session affinity for NodePort service",
+        |scene| affinity(scene, "NodePort", &["None", "ClientIP"]),
+    ),
+];
+
+/// So many answers of one pod out of three are no accident.
+const IN_A_ROW: usize = 16;
+/// After this a datagram counts as lost; where that is wrong, the next look shows it.
+const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Answers HTTP at these ports with its name and the port.
+fn server(scene: &Scene, name: &str, ports: &[u16]) -> Value {
+    let serve = |port| {
+        format!(
+            "busybox mkdir /tmp/{port}; echo $(hostname):{port} > /tmp/{port}/index.html; httpd -p {port} -h /tmp/{port}; "
+        )
+    };
+    let script = ports.iter().map(serve).collect::<String>() + crate::scene::IDLE;
+    scene.pod(name, json!({"command": ["/bin/sh", "-c", script]}))
+}
+
+/// What the pod `client` is answered at a port of a Service.
+fn fetch(scene: &Scene, service: &Value, port: u16) -> Result<String> {
+    let address = text(&service["spec"]["clusterIP"]);
+    let script = format!("echo -e 'GET / HTTP/1.0\\r\\n\\r' | nc -w 2 {address} {port}");
+    let answer = scene.exec("client", "main", &script)?;
+    Ok(answer.lines().last().unwrap_or_default().to_owned())
+}
+
+fn is_answered(scene: &Scene, service: &Value, port: u16, wanted: &str) -> Result<()> {
+    until(&format!("port {port} leads to {wanted}"), &|| {
+        let answer = fetch(scene, service, port)?;
+        ensure!(answer == wanted, "{answer}");
+        Ok(())
+    })
+}
+
+/// The Service's ports 80 and 81 lead to these pods and ports, each by a slice of its own.
+fn slices_by_hand(scene: &Scene, targets: [(&str, u16); 2]) -> Result<()> {
+    let ports = [("first", 80), ("second", 81)];
+    let spec = json!({"ports": ports.map(|(name, port)| json!({"name": name, "port": port, "protocol": "TCP"}))});
+    let service = service(scene, "by-hand", spec)?;
+    for pod in BTreeSet::from(targets.map(|(pod, _)| pod)) {
+        scene
+            .core("Pod")
+            .create(server(scene, pod, &[8090, 9090]))?;
+    }
+    scene.start(scene.pod("client", json!({})))?;
+    let labels = json!({"kubernetes.io/service-name": "by-hand", "endpointslice.kubernetes.io/managed-by": "a-person"});
+    for ((name, port), (pod, target)) in ports.into_iter().zip(targets) {
+        let endpoint = json!({"addresses": [scene.ready(pod)?["status"]["podIP"]], "conditions": {"ready": true}});
+        slices(scene).create(
+            json!({"metadata": {"generateName": "part", "labels": labels}, "addressType": "IPv4",
+            "endpoints": [endpoint], "ports": [{"name": name, "port": target, "protocol": "TCP"}]}),
+        )?;
+        is_answered(scene, &service, port, &format!("{pod}:{target}"))?;
+    }
+    is_answered(
+        scene,
+        &service,
+        80,
+        &format!("{}:{}", targets[0].0, targets[0].1),
+    )
+}
+
+/// A socket in the network of a pod: busybox has no program for datagrams.
+fn socket_in(pod: &Value, port: u16) -> Result<UdpSocket> {
+    let id = text(&pod["status"]["containerStatuses"][0]["containerID"]);
+    let id = id.split_once("://").context("no container")?.1;
+    let is_its = |process: &std::path::PathBuf| {
+        let read = |file: &str| std::fs::read_to_string(process.join(file)).unwrap_or_default();
+        read("cgroup").contains(id) && read("comm") == "sleep\n"
+    };
+    let process = until("the container's process", &|| {
+        let mut processes = std::fs::read_dir("/proc")?.flatten().map(|it| it.path());
+        processes.find(is_its).context("there is none")
+    })?;
+    let socket = trireme_network::run_in(&process.join("ns/net"), || {
+        UdpSocket::bind(("0.0.0.0", port))
+    })??;
+    socket.set_read_timeout(Some(DATAGRAM_TIMEOUT))?;
+    Ok(socket)
+}
+
+fn both_protocols(scene: &Scene) -> Result<()> {
+    let [tcp, udp] = ["TCP", "UDP"]
+        .map(|it| json!({"name": it.to_lowercase(), "port": 80, "targetPort": 80, "protocol": it}));
+    let service = service(
+        scene,
+        "both",
+        json!({"selector": {"serves": "both"}, "ports": [tcp, udp]}),
+    )?;
+    scene.core("Pod").create(scene.pod("client", json!({})))?;
+    let pod = scene.start(with(
+        server(scene, "one", &[80]),
+        json!({"metadata": {"labels": {"serves": "both"}}}),
+    ))?;
+    leads_to(scene, "both", &["tcp TCP one:80", "udp UDP one:80"])?;
+    let (listener, client) = (socket_in(&pod, 80)?, scene.ready("client")?);
+    // From a new port each time, as a new program would send it.
+    let datagram = || -> Result<bool> {
+        let socket = socket_in(&client, 0)?;
+        socket.send_to(b"there", (text(&service["spec"]["clusterIP"]), 80))?;
+        while let Ok((_, sender)) = listener.recv_from(&mut [0; 8]) {
+            listener.send_to(b"back", sender)?;
+            if socket.recv(&mut [0; 8]).is_ok() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    };
+    for ports in [json!([tcp, udp]), json!([tcp]), json!([udp])] {
+        scene
+            .core("Service")
+            .set("both", &json!({"spec": {"ports": ports}}))?;
+        let wanted = [&tcp, &udp].map(|port| items(&ports).contains(port));
+        until(&format!("{ports} alone are served"), &|| {
+            let found = [
+                fetch(scene, &service, 80).is_ok_and(|it| it == "one:80"),
+                datagram()?,
+            ];
+            ensure!(found == wanted, "TCP and UDP pass: {found:?}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// Waits until a Service has slices, which hold these and no others: the name of a port, its protocol, and pod and port behind it.
+fn leads_to(scene: &Scene, service: &str, wanted: &[&str]) -> Result<()> {
+    until(&format!("{service} leads to {wanted:?}"), &|| {
+        let slices = slices(scene).list(&of_service(service))?;
+        let mut found = Vec::new();
+        for slice in &slices {
+            for endpoint in items(&slice["endpoints"]) {
+                let pod = text(&endpoint["targetRef"]["name"]);
+                ensure!(!items(&slice["ports"]).is_empty(), "{pod} has no port");
+                let way = |port: &Value| {
+                    format!(
+                        "{} {} {pod}:{}",
+                        text(&port["name"]),
+                        text(&port["protocol"]),
+                        port["port"]
+                    )
+                };
+                found.extend(items(&slice["ports"]).iter().map(way));
+            }
+        }
+        found.sort();
+        ensure!(
+            !slices.is_empty() && found == wanted,
+            "{} slices with {found:?}",
+            slices.len()
+        );
+        Ok(())
+    })
+}
+
+/// Two pods come one after the other, and go in the same order. Each has a name, a name for its port and that port, the Service's
+/// port that leads to it, and its line for [`leads_to`].
+fn come_and_go(scene: &Scene, ports: Value, pods: [(&str, &str, u16, u16, &str); 2]) -> Result<()> {
+    let service = service(
+        scene,
+        "changing",
+        json!({"selector": {"serves": "it"}, "ports": ports}),
+    )?;
+    leads_to(scene, "changing", &[])?;
+    scene.start(scene.pod("client", json!({})))?;
+    let lines = pods.map(|pod| pod.4);
+    for (count, (name, port_name, port, outside, _)) in pods.into_iter().enumerate() {
+        let mut pod = with(
+            server(scene, name, &[port]),
+            json!({"metadata": {"labels": {"serves": "it"}}}),
+        );
+        pod["spec"]["containers"][0]["ports"] = json!([{"name": port_name, "containerPort": port}]);
+        scene.core("Pod").create(pod)?;
+        leads_to(scene, "changing", &lines[..=count])?;
+        is_answered(scene, &service, outside, &format!("{name}:{port}"))?;
+    }
+    let [(first, ..), (second, _, port, outside, _)] = pods;
+    scene.core("Pod").delete(first)?;
+    leads_to(scene, "changing", &lines[1..])?;
+    is_answered(scene, &service, outside, &format!("{second}:{port}"))?;
+    scene.core("Pod").delete(second)?;
+    leads_to(scene, "changing", &[])
+}
+
+fn one_port(scene: &Scene) -> Result<()> {
+    come_and_go(
+        scene,
+        json!([{"port": 80}]),
+        [
+            ("one", "web", 80, 80, " TCP one:80"),
+            ("two", "web", 80, 80, " TCP two:80"),
+        ],
+    )
+}
+
+/// Each pod has only one of the ports that the Service names.
+fn named_ports(scene: &Scene) -> Result<()> {
+    let ports = json!([{"name": "a", "port": 80, "targetPort": "left"}, {"name": "b", "port": 81, "targetPort": "right"}]);
+    come_and_go(
+        scene,
+        ports,
+        [
+            ("one", "left", 100, 80, "a TCP one:100"),
+            ("two", "right", 101, 81, "b TCP two:101"),
+        ],
+    )
+}
+
+/// A Service with affinity before a Deployment of three goes through these settings.
+fn affinity(scene: &Scene, type_: &str, settings: &[&str]) -> Result<()> {
+    let labels = json!({"serves": "it"});
+    let spec = json!({"type": type_, "sessionAffinity": "ClientIP", "selector": labels, "ports": [{"port": 80}]});
+    let spec = service(scene, "sticky", spec)?["spec"].take();
+    let template =
+        json!({"metadata": {"labels": labels}, "spec": server(scene, "any", &[80])["spec"]});
+    let deployments = scene.local("apps/v1", "Deployment");
+    deployments.create(json!({"metadata": {"name": "three"}, "spec": {"replicas": 3, "selector": {"matchLabels": labels}, "template": template}}))?;
+    let client = scene.start(scene.pod("client", json!({})))?;
+    deployments.when("three", &|it| {
+        holds(&it["status"], &json!({"availableReplicas": 3}))
+    })?;
+    let place = match type_ {
+        "NodePort" => format!(
+            "{}:{}",
+            text(&client["status"]["hostIP"]),
+            spec["ports"][0]["nodePort"]
+        ),
+        _ => text(&spec["clusterIP"]).to_owned(),
+    };
+    let script = format!(
+        "for _ in {}; do wget -qO- http://{place}/ || exit; done",
+        "x ".repeat(IN_A_ROW)
+    );
+    for setting in settings {
+        scene.core("Service").update("sticky", &|it| {
+            it["spec"]["sessionAffinity"] = (*setting).into();
+            it["spec"]["sessionAffinityConfig"].take();
+        })?;
+        until(&format!("the affinity is {setting}"), &|| {
+            let answers = scene.exec("client", "main", &script)?;
+            let pods: BTreeSet<&str> = answers.lines().collect();
+            ensure!(
+                (pods.len() == 1) == (*setting == "ClientIP"),
+                "{pods:?} have answered"
+            );
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
