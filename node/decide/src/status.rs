@@ -289,7 +289,9 @@ pub(crate) fn status(
         pod_ips: both(&ip, &runtime.second_ip, |ip| PodIP { ip }),
         pod_ip: ip,
         start_time: runtime.start_time.map(api_time),
-        qos_class: Some(qos::class(pod).to_owned()),
+        // The API refuses a status with another class than it gave the pod, and all else in it with that.
+        qos_class: (pod.status.as_ref().and_then(|it| it.qos_class.clone()))
+            .or_else(|| (!refused).then(|| qos::class(pod).to_owned())),
         observed_generation: pod.metadata.generation.filter(|_| is_seen),
         init_container_statuses: init,
         container_statuses: app,
@@ -300,9 +302,6 @@ pub(crate) fn status(
         status.allocated_resources = granted.requests.clone();
         let before = runtime.resizing.as_ref().and_then(|it| it.whole.clone());
         status.resources = Some(before.unwrap_or(granted));
-    }
-    if refused {
-        status.qos_class = pod.status.as_ref().and_then(|s| s.qos_class.clone());
     }
     status.conditions = Some(conditions::conditions(
         pod, containers, runtime, &status, now,

@@ -732,6 +732,17 @@ fn quality_of_service() {
 }
 
 #[test]
+fn the_class_that_the_api_gave_is_reported() {
+    let mut given = pod(json!({"containers": [{
+        "name": "app", "image": "x", "imagePullPolicy": "IfNotPresent",
+        "resources": {"requests": {"cpu": "100m"}}
+    }]}));
+    given.status.get_or_insert_default().qos_class = Some("BestEffort".to_owned());
+    let status = World::running(given).status();
+    assert_eq!(status.qos_class.as_deref(), Some("BestEffort"));
+}
+
+#[test]
 fn oom_is_named() {
     let mut world = World::running(pod(json!({
         "restartPolicy": "Never",

@@ -2,9 +2,9 @@
 
 use trireme_model::kinds::{LIMIT_RANGE, PERSISTENT_VOLUME_CLAIM, POD};
 use trireme_model::limits::{self, Range};
-use trireme_model::meta;
 use trireme_model::status::Status;
 use trireme_model::typed::Typed;
+use trireme_model::{meta, strategy};
 
 use super::InnerStage;
 use super::review::Review;
@@ -29,7 +29,10 @@ impl InnerStage for Defaults {
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         for range in ranges(review)? {
-            limits::fill(&mut review.object, &range);
+            let pod = &mut review.object;
+            limits::fill(pod, &range);
+            // The class never changes afterwards, so it has to be that of what the pod runs with.
+            pod["status"]["qosClass"] = strategy::quality_of_service(pod).into();
         }
         Ok(())
     }

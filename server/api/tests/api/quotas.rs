@@ -136,6 +136,7 @@ async fn limits_are_given_and_kept() {
         given["spec"]["containers"][0]["resources"],
         json!({"requests": {"cpu": "100m"}, "limits": {"cpu": "1"}})
     );
+    assert_eq!(given["status"]["qosClass"], "Burstable");
     let mut large = asking("b", "1");
     large["spec"]["containers"][0]["resources"]["limits"] = json!({"cpu": "2"});
     cluster.call("POST", PODS, large).await.refused(
