@@ -22,15 +22,30 @@ pub trait Written {
 }
 
 macro_rules! typed {
-    ($($name:ty;)*) => {
+    ($($name:ty $(, after $prepare:ident)?;)*) => {
         $(impl Typed for $name {
             // Who calls it would compile all of it again.
             #[inline(never)]
             fn read(value: Value) -> Result<Self> {
+                $(let value = $prepare(value);)?
                 serde_json::from_value(value)
             }
         })*
     };
+}
+
+/// Kubernetes takes conditions of these kinds that do not say since when they hold, and the type of conditions has no room for that.
+/// Unread, a Service would lead nowhere for a remark in its status.
+fn dated(mut object: Value) -> Value {
+    let conditions = object.pointer_mut("/status/conditions");
+    let conditions = conditions.and_then(Value::as_array_mut).into_iter();
+    for condition in conditions.flatten().filter_map(Value::as_object_mut) {
+        let since = condition.entry("lastTransitionTime").or_insert(Value::Null);
+        if since.is_null() {
+            *since = "1970-01-01T00:00:00Z".into();
+        }
+    }
+    object
 }
 
 typed! {
@@ -58,7 +73,7 @@ typed! {
     core::v1::ReplicationController;
     core::v1::ResourceQuota;
     core::v1::Secret;
-    core::v1::Service;
+    core::v1::Service, after dated;
     discovery::v1::EndpointSlice;
     flowcontrol::v1::FlowSchema;
     flowcontrol::v1::PriorityLevelConfiguration;
@@ -66,7 +81,7 @@ typed! {
     networking::v1::Ingress;
     networking::v1::IngressClass;
     networking::v1::NetworkPolicy;
-    networking::v1::ServiceCIDR;
+    networking::v1::ServiceCIDR, after dated;
     policy::v1::PodDisruptionBudget;
     rbac::v1::ClusterRole;
     resource::v1::DeviceClass;
@@ -141,4 +156,27 @@ written! {
     policy::v1::PodDisruptionBudget;
     rbac::v1::ClusterRole;
     resource::v1::ResourceClaim;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_condition_without_a_time_hides_no_object() {
+        let object = json!({"metadata": {"name": "web"}, "status": {"conditions": [
+            {"type": "Absent", "status": "True"},
+            {"type": "Null", "status": "True", "lastTransitionTime": null},
+            {"type": "Given", "status": "True", "lastTransitionTime": "2030-01-01T00:00:00Z"},
+        ]}});
+        let service = core::v1::Service::read(object.clone()).unwrap();
+        let conditions = service.status.unwrap().conditions.unwrap();
+        let seconds = conditions
+            .iter()
+            .map(|it| it.last_transition_time.0.as_second());
+        assert_eq!(seconds.collect::<Vec<_>>(), [0, 0, 1_893_456_000]);
+        let range = networking::v1::ServiceCIDR::read(object).unwrap();
+        assert_eq!(range.status.unwrap().conditions, Some(conditions));
+    }
 }

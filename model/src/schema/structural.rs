@@ -193,6 +193,10 @@ impl Structural {
                 });
                 for (name, value) in map {
                     if self.whole && name == "metadata" {
+                        // The outermost object's is checked as that of every kind.
+                        if !path.is_empty() {
+                            prune_metadata(value, &join(path, name), unknown);
+                        }
                         continue;
                     }
                     if let Some(child) = self.child(name) {
@@ -293,6 +297,37 @@ fn plain_numbers(mut value: Value) -> Value {
         _ => {}
     }
     value
+}
+
+/// The metadata of an object within another has the fields that all metadata have, whatever the schema says.
+fn prune_metadata(metadata: &mut Value, path: &str, unknown: &mut Vec<String>) {
+    const FIELDS: [&str; 15] = [
+        "annotations",
+        "creationTimestamp",
+        "deletionGracePeriodSeconds",
+        "deletionTimestamp",
+        "finalizers",
+        "generateName",
+        "generation",
+        "labels",
+        "managedFields",
+        "name",
+        "namespace",
+        "ownerReferences",
+        "resourceVersion",
+        "selfLink",
+        "uid",
+    ];
+    let Value::Object(map) = metadata else {
+        return;
+    };
+    map.retain(|name, _| {
+        let kept = FIELDS.contains(&name.as_str());
+        if !kept {
+            unknown.push(join(path, name));
+        }
+        kept
+    });
 }
 
 /// Fields that every object of Kubernetes has, whatever its schema says.

@@ -63,6 +63,20 @@ fn unknown_fields_go_and_defaults_come() {
 }
 
 #[test]
+fn an_object_within_another_has_the_metadata_of_all() {
+    let metadata = json!({"name": "a", "labels": {"b": "c"}, "lables": {"b": "c"}});
+    let mut object = json!({"spec": {"template": {"kind": "Pod", "metadata": metadata}}});
+    assert_eq!(
+        schema().prune(&mut object),
+        ["spec.template.metadata.lables"]
+    );
+    assert_eq!(
+        object["spec"]["template"]["metadata"],
+        json!({"name": "a", "labels": {"b": "c"}})
+    );
+}
+
+#[test]
 fn faults_are_told_as_kubernetes_tells_them() {
     assert_eq!(faults(json!({"host": "a", "port": "http"})), [""; 0]);
     assert_eq!(faults(json!({})), ["spec.host: Required value"]);
