@@ -417,6 +417,26 @@ pub(crate) async fn keep_status(agent: Arc<Agent>, shutdown: CancellationToken) 
     }
 }
 
+/// The lease as it is made, and the patch that renews it. Each renewal names the owner, with whom it is to go: at the first
+/// the node may not be registered yet.
+fn lease(name: &str, node_uid: Option<&str>, now: Timestamp) -> Value {
+    let mut lease = json!({
+        "apiVersion": "coordination.k8s.io/v1",
+        "kind": "Lease",
+        "metadata": {"name": name, "namespace": LEASE_NAMESPACE},
+        "spec": {
+            "holderIdentity": name,
+            "leaseDurationSeconds": LEASE_DURATION_S,
+            "renewTime": meta::micro_timestamp(now),
+        },
+    });
+    if let Some(uid) = node_uid {
+        lease["metadata"]["ownerReferences"] =
+            json!([{"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid}]);
+    }
+    lease
+}
+
 /// Renews the node's lease until `shutdown`.
 pub(crate) async fn keep_lease(agent: Arc<Agent>, shutdown: CancellationToken) {
     let name = agent.config.name.clone();
@@ -427,10 +447,9 @@ pub(crate) async fn keep_lease(agent: Arc<Agent>, shutdown: CancellationToken) {
             _ = ticker.tick() => {}
             () = shutdown.cancelled() => return,
         }
-        let renewed = meta::micro_timestamp(Timestamp::now());
-        let patch = json!({"spec": {
-            "holderIdentity": name, "leaseDurationSeconds": LEASE_DURATION_S, "renewTime": renewed,
-        }});
+        let node = agent.node.borrow().clone();
+        let uid = node.as_ref().and_then(|it| it.metadata.uid.as_deref());
+        let lease = lease(&name, uid, Timestamp::now());
         let patched = agent
             .client
             .patch(
@@ -439,26 +458,11 @@ pub(crate) async fn keep_lease(agent: Arc<Agent>, shutdown: CancellationToken) {
                 &name,
                 "",
                 PatchType::Merge,
-                &patch,
+                &lease,
             )
             .await;
         let result = match patched {
             Err(error) if error.is_not_found() => {
-                let mut lease = json!({
-                    "apiVersion": "coordination.k8s.io/v1",
-                    "kind": "Lease",
-                    "metadata": {"name": name, "namespace": LEASE_NAMESPACE},
-                    "spec": patch["spec"],
-                });
-                let uid = agent
-                    .node
-                    .borrow()
-                    .as_ref()
-                    .and_then(|n| n.metadata.uid.clone());
-                if let Some(uid) = uid {
-                    lease["metadata"]["ownerReferences"] =
-                        json!([{"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid}]);
-                }
                 agent
                     .client
                     .create(kinds::LEASE, LEASE_NAMESPACE, &lease)
@@ -566,6 +570,17 @@ mod tests {
         assert_eq!(
             gone,
             BTreeMap::from([("example.com/dongle".to_owned(), Value::Null)])
+        );
+    }
+
+    #[test]
+    fn a_renewal_names_the_node_as_owner_once_that_is_known() {
+        let owners =
+            |uid| lease("n", uid, Timestamp::UNIX_EPOCH)["metadata"]["ownerReferences"].take();
+        assert_eq!(owners(None), Value::Null);
+        assert_eq!(
+            owners(Some("u")),
+            json!([{"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "u"}])
         );
     }
 
