@@ -92,6 +92,9 @@ async fn a_kind_is_served_as_long_as_its_definition_is_there() {
         finalizers,
         &json!(["customresourcecleanup.apiextensions.k8s.io"])
     );
+    // The server's own finalizer, of a form that is refused to others, is not in the way of further writes.
+    let noted = json!({"metadata": {"labels": {"state": "leaving"}}});
+    cluster.patch(&path, "merge-patch+json", noted).await.ok();
     let late = cluster
         .call("POST", TABS, tab("b", json!({"cron": "1"})))
         .await;
