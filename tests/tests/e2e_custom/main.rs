@@ -1,6 +1,7 @@
 //! Custom resources as operators bring them, by stock kubectl: definitions of the shapes that well-known ones have.
 
 mod aggregated;
+mod parity;
 
 use std::time::Duration;
 

@@ -1,0 +1,83 @@
+"""The manifests of three operators apply as they are to a cluster without nodes, and their own examples come back as they were written.
+
+operators.py KUBECONFIG PROGRAMS SOURCES: PROGRAMS holds kubectl and helm, SOURCES the operators' repositories by their names.
+"""
+
+import json
+import os
+import pathlib
+import subprocess
+import sys
+import tempfile
+
+import yaml
+
+WEBHOOKS = "mutatingwebhookconfigurations,validatingwebhookconfigurations"
+APPLY = ["apply", "--server-side", "-o", "name"]
+
+
+def run(program, *words, text=None, check=True):
+    done = subprocess.run([os.path.join(sys.argv[2], program), *map(str, words)], input=text, capture_output=True, text=True)
+    assert not check or done.returncode == 0, f"{program} {words}: {done.stderr}"
+    return done
+
+
+def has(found, written):
+    """Defaults may have been added, also where null was written."""
+    if isinstance(written, dict):
+        return isinstance(found, dict) and all(has(found.get(key), value) for key, value in written.items())
+    if isinstance(written, list):
+        return isinstance(found, list) and len(found) == len(written) and all(map(has, found, written))
+    return written is None or found == written
+
+
+def cert_manager(source):
+    chart = source / "deploy/charts/cert-manager"
+    # Its one hook is a pod that waits for the others.
+    run("helm", "install", "cert-manager", chart, "-n", "cert-manager", "--create-namespace", "--set", "crds.enabled=true", "--no-hooks")
+    return [source / "test/fixtures/cert-manager-resources.yaml"], True
+
+
+def cloudnative_pg(source):
+    run("kubectl", *APPLY, "-f", max(source.glob("releases/cnpg-*.yaml")))
+    names = ["cluster-example-full", "cluster-example-with-roles", "backup-example", "database-example"]
+    return [source / f"docs/src/samples/{name}.yaml" for name in names], True
+
+
+def prometheus_operator(source):
+    for folder in ["prometheus-operator-crd", "rbac/prometheus-operator-crd", "rbac/prometheus-operator", "admission-webhook"]:
+        run("kubectl", *APPLY, "-f", source / "example" / folder)
+        established()
+    return [file for guide in ["getting-started", "alerting"] for file in sorted(source.glob(f"example/user-guides/{guide}/*.yaml"))], False
+
+
+def established():
+    run("kubectl", "wait", "--for=condition=Established", "crd", "--all", "--timeout=120s")
+
+
+def main():
+    for install in (cert_manager, cloudnative_pg, prometheus_operator):
+        name = install.__name__.replace("_", "-")
+        files, has_webhooks = install(pathlib.Path(sys.argv[3]) / name)
+        established()
+        groups = run("kubectl", "get", "crd", "-o", "jsonpath={.items[*].spec.group}").stdout.split()
+        examples = [it for file in files for it in yaml.safe_load_all(file.read_text()) if it and it.get("apiVersion", "").split("/")[0] in groups]
+        assert examples, f"{name} has no examples"
+        if has_webhooks:
+            # Without a node the operator does not run, so what its webhooks guard must be refused.
+            refused = run("kubectl", *APPLY, "-f", "-", text=json.dumps(examples[0]), check=False)
+            assert "failed calling webhook" in refused.stderr, refused
+            run("kubectl", "delete", WEBHOOKS, "--all")
+        for example in examples:
+            run("kubectl", *APPLY, "-f", "-", text=json.dumps(example))
+            kind, metadata = f"{example['kind']}.{example['apiVersion'].split('/')[0]}", example["metadata"]
+            found = run("kubectl", "get", kind, metadata["name"], "-n", metadata.get("namespace", "default"), "-o", "json").stdout
+            assert has(json.loads(found), example), f"{example} came back as {found}"
+            again = run("kubectl", "replace", "-o", "json", "-f", "-", text=found).stdout
+            assert json.loads(again) == json.loads(found), f"{found} was changed by being written back: {again}"
+        print(f"{name}: installed, and {len(examples)} custom resources came back")
+
+
+with tempfile.TemporaryDirectory() as home:
+    os.environ.update(KUBECONFIG=sys.argv[1], HOME=home)
+    main()

@@ -1,0 +1,116 @@
+//! The API beside others' word on it: kube-apiserver, a controller of Kubernetes' own, PyPI's kubernetes-validate, and the manifests of
+//! well-known operators. The programs in `tests/parity` say what is compared.
+//!
+//! Kubernetes' programs and the operators' repositories are no part of ours. Where the folder with them is missing, the test says so.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use e2e::kubectl::peers;
+use e2e::{Cluster, eventually};
+
+use super::PATIENCE;
+
+const UP: [&str; 5] = ["--servers", "1", "--nodes", "0", "--no-sample"];
+
+/// The folder that a variable names, if it holds these.
+fn folder(variable: &str, wanted: &[&str]) -> Option<PathBuf> {
+    let folder = std::env::var_os(variable).map(PathBuf::from);
+    let found = folder.filter(|folder| wanted.iter().all(|it| folder.join(it).exists()));
+    if found.is_none() {
+        println!(
+            "not shown: {variable} names no folder with {}",
+            wanted.join(", ")
+        );
+    }
+    found
+}
+
+/// Runs a program by the Python of one of the peers, against a cluster of its own. That has no nodes, so no image is fetched.
+fn run(peer: &str, program: &str, arguments: &[&OsStr]) -> Result<()> {
+    let cluster = Cluster::up(&UP)?;
+    let python = peers().join(peer).join("bin/python");
+    let status = Command::new(&python)
+        .arg("-B")
+        .arg(
+            Path::new(env!("CARGO_MANIFEST_DIR"))
+                .join("parity")
+                .join(program),
+        )
+        .arg(cluster.data().join("kubeconfig"))
+        .args(arguments)
+        .status()
+        .with_context(|| format!("{} (`scripts/peers.sh long` fetches it)", python.display()))?;
+    ensure!(status.success(), "{program}: {status}\n{}", cluster.logs());
+    cluster.down()
+}
+
+#[test]
+#[ignore = "fourteen thousand writes to two servers; scripts/test.sh long runs it"]
+fn writes_are_judged_as_kube_apiserver_judges_them() -> Result<()> {
+    match folder("TRIREME_KUBERNETES", &["kube-apiserver", "etcd"]) {
+        Some(programs) => run("python", "compare.py", &[programs.as_os_str()]),
+        None => Ok(()),
+    }
+}
+
+#[test]
+#[ignore = "needs 100 MB of schemas from PyPI; scripts/test.sh long runs it"]
+fn drawn_objects_are_well_formed_where_kubernetes_validate_says_so() -> Result<()> {
+    run("schemas", "schemas.py", &[])
+}
+
+#[test]
+#[ignore = "needs the operators' repositories; scripts/test.sh long runs it"]
+fn three_operators_install_as_they_are() -> Result<()> {
+    let operators = ["cert-manager", "cloudnative-pg", "prometheus-operator"];
+    let programs = peers().join("kubectl-1.37");
+    match folder("TRIREME_OPERATORS", &operators) {
+        Some(sources) => run(
+            "python",
+            "operators.py",
+            &[programs.as_os_str(), sources.as_os_str()],
+        ),
+        None => Ok(()),
+    }
+}
+
+/// It speaks client-go's protobuf: leads by a Lease, lists and watches nodes, and marks each with a time for caches, which no
+/// controller of ours does.
+#[test]
+#[ignore = "needs Kubernetes' programs; scripts/test.sh long runs it"]
+fn a_controller_of_client_go_reconciles() -> Result<()> {
+    const PROGRAM: &str = "kube-controller-manager";
+    const MARK: &str = "node.alpha.kubernetes.io/ttl";
+    let Some(programs) = folder("TRIREME_KUBERNETES", &[PROGRAM]) else {
+        return Ok(());
+    };
+    let cluster = Cluster::up(&UP)?;
+    let kubectl = cluster.kubectl("1.37")?;
+    let mut controller = Command::new(programs.join(PROGRAM))
+        .args(["--controllers=ttl-controller", "--secure-port=0"])
+        .args(["--leader-elect-resource-name=other", "--kubeconfig"])
+        .arg(cluster.data().join("kubeconfig"))
+        .spawn()?;
+    let marked = || {
+        eventually("the node is marked", PATIENCE, || {
+            let node = kubectl.json(&["get", "node", "far"])?;
+            ensure!(node["metadata"]["annotations"][MARK] == "0", "{node}");
+            Ok(())
+        })
+    };
+    let all = || {
+        kubectl.apply("{apiVersion: v1, kind: Node, metadata: {name: far}}")?;
+        marked()?;
+        kubectl.ok(&["annotate", "node", "far", &format!("{MARK}-")])?;
+        marked()?;
+        kubectl.ok(&["get", "lease", "other", "-n", "kube-system"])
+    };
+    let outcome = all();
+    controller.kill()?;
+    controller.wait()?;
+    outcome.with_context(|| cluster.logs())?;
+    cluster.down()
+}
