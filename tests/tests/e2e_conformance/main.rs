@@ -1,5 +1,5 @@
 //! What Kubernetes 1.36 requires of a conformant cluster beyond 1.28: a case for each test of its conformance suite that is new
-//! since then or asks for something else, under that test's title.
+//! since then, and for older ones that are known to ask for something else now, under that test's title.
 //!
 //! Requests are sent as Go's clients send them: as protobuf for the kinds that they know, else as JSON. All cases share one
 //! cluster and run at once, each in a namespace of its own. `TRIREME_CASES=text` runs those whose titles contain the text.

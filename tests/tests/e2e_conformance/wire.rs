@@ -4,6 +4,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use e2e::rest::{Credential, Rest};
@@ -18,12 +19,16 @@ use crate::PATIENCE;
 pub const JSON: &str = "application/json";
 pub const PROTOBUF: &str = protobuf::MEDIA_TYPE;
 
+/// A server closes connections that say nothing; this is far below its patience.
+const IDLE_MAX: Duration = Duration::from_secs(1);
+
 type Stream = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 
 pub struct Wire {
     address: SocketAddr,
     config: Arc<ClientConfig>,
-    idle: Mutex<Option<Stream>>,
+    /// With the time of its last request.
+    idle: Mutex<Option<(Stream, Instant)>>,
 }
 
 /// What a server said instead of doing it.
@@ -130,12 +135,16 @@ impl Wire {
             };
         }
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        let stream = idle.take().map_or_else(|| self.connect(), Ok)?;
+        let stream = match idle.take() {
+            Some((stream, used)) if used.elapsed() < IDLE_MAX => stream,
+            _ => self.connect()?,
+        };
+        let used = Instant::now();
         let answer = self.begin(stream, line, &headers, &bytes);
         let mut answer = answer.with_context(|| line.to_owned())?;
         bytes.clear();
         answer.read_to_end(&mut bytes)?;
-        *idle = Some(answer.stream);
+        *idle = Some((answer.stream, used));
         Ok((answer.media_type, bytes))
     }
 
