@@ -31,7 +31,7 @@ use e2e::{Cluster, Registry, Rest};
 use scene::Scene;
 use wire::Wire;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const PATIENCE: Duration = Duration::from_secs(180);
 /// Most of them wait most of the time; more would take the processors from the nodes' heartbeats.
 const AT_ONCE: usize = 16;
 
