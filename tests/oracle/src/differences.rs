@@ -35,10 +35,19 @@ pub const DELIBERATE: &[Difference] = &[
         reason: "a request to upgrade that has no body is complete, so that its connection goes on after the 403; \
                  Envoy closes it",
     },
+    Difference {
+        case: "connections/a client that expects 100 of no route",
+        reason: "a request that its head decides is answered at once, and its body is not asked for (RFC 9110, 10.1.1); \
+                 Envoy says 100 first",
+    },
 ];
 
 /// Known to be wrong, and by whom to be made right.
-pub const OPEN: &[Difference] = &[];
+pub const OPEN: &[Difference] = &[Difference {
+    case: "connections/a cancelled stream in the log",
+    reason: "a stream that its client resets has the flag DC, as one whose connection ends; Envoy has DR for it. \
+             proxy/run's HTTP/2 server would have to tell an exchange why it is dropped",
+}];
 
 pub fn find(list: &'static [Difference], group: &str, name: &str) -> Option<&'static Difference> {
     let full = format!("{group}/{name}");

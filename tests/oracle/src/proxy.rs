@@ -131,7 +131,7 @@ impl Proxy {
         Ok(proxy)
     }
 
-    /// Tells the proxy of changed routes and endpoints; what they are called stays.
+    /// Tells the proxy of changed routes, endpoints and secrets; what they are called stays.
     ///
     /// # Errors
     /// When one of them cannot be said in Envoy's messages.
@@ -139,6 +139,7 @@ impl Proxy {
         for (kind, list) in [
             (Kind::Endpoint, &resources.endpoints),
             (Kind::Route, &resources.routes),
+            (Kind::Secret, &resources.secrets),
         ] {
             for resource in pack(kind, list)? {
                 let name = resource.name.clone();
@@ -252,7 +253,7 @@ fn pack(kind: Kind, list: &[Value]) -> Result<Vec<Resource>> {
             "envoy.config.endpoint.v3.ClusterLoadAssignment",
             "cluster_name",
         ),
-        Kind::Secret => bail!("no case has secrets discovered"),
+        Kind::Secret => ("envoy.extensions.transport_sockets.tls.v3.Secret", "name"),
     };
     let packed = list.iter().map(|json| {
         let name = json[field].as_str().context("a resource has a name")?;
@@ -269,6 +270,7 @@ async fn serve(at: SocketAddr, source: StaticSource, resources: &Resources) -> R
         (Kind::Endpoint, &resources.endpoints),
         (Kind::Listener, &resources.listeners),
         (Kind::Route, &resources.routes),
+        (Kind::Secret, &resources.secrets),
     ] {
         all.push((kind, pack(kind, list)?));
     }

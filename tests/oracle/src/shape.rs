@@ -18,6 +18,8 @@ pub struct Resources {
     pub routes: Vec<Value>,
     /// Endpoints, where clusters have them discovered.
     pub endpoints: Vec<Value>,
+    /// Certificates, where TLS has them discovered.
+    pub secrets: Vec<Value>,
 }
 
 /// `other` over `base`, objects merged; null takes out.

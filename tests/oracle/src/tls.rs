@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, Result};
 use rustls::pki_types::{PrivateKeyDer, ServerName};
+use rustls::server::WebPkiClientVerifier;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -69,11 +70,15 @@ fn protocols(names: &[&str]) -> Vec<Vec<u8>> {
     names.iter().map(|name| name.as_bytes().to_vec()).collect()
 }
 
+/// A server that takes a client's certificate of the run's authority, or none.
 pub fn acceptor(alpn: &[&str]) -> Result<TlsAcceptor> {
     let identity = identity();
     let key = PrivateKeyDer::try_from(identity.key.clone()).map_err(anyhow::Error::msg)?;
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(identity.authority.clone())?;
+    let clients = WebPkiClientVerifier::builder(Arc::new(roots)).allow_unauthenticated();
     let mut config = rustls::ServerConfig::builder()
-        .with_no_client_auth()
+        .with_client_cert_verifier(clients.build()?)
         .with_single_cert(vec![identity.certificate.clone()], key)?;
     config.alpn_protocols = protocols(alpn);
     Ok(TlsAcceptor::from(Arc::new(config)))

@@ -5,8 +5,10 @@
 //! (without an answer), `half` (of a body, then close), `204-long` (with a body that it must not have) or `hang`, and may add `+after:MS` and headers
 //! (`503+retry-after:1`).
 //!
-//! What speaks TLS or HTTP/2 is served by hyper (`http2`); HTTP/1.1 in the clear byte by byte.
+//! What speaks TLS or HTTP/2 is served by hyper (`http2`); HTTP/1.1 in the clear byte by byte, also
+//! behind a header of the PROXY protocol (`announcement`).
 
+mod announcement;
 mod http2;
 mod services;
 
@@ -79,38 +81,43 @@ impl Upstreams {
 
     async fn connection(&self, mut stream: TcpStream, host: usize) -> Result<()> {
         stream.set_nodelay(true)?;
-        match first_bytes(&stream).await? {
+        let announced = match first_bytes(&stream).await? {
             [0x16, ..] => return http2::serve_tls(self, stream, host).await,
             [b'P', b'R', b'I'] => return http2::serve(self, stream, host, None, true).await,
-            _ => {}
-        }
+            [b'P', b'R', b'O'] => Some(announcement::text(&mut stream).await?),
+            [b'\r', ..] => Some(announcement::binary(&mut stream).await?),
+            _ => None,
+        };
         let mut buffer = Vec::new();
         loop {
             let Some(head) = read_head(&mut stream, &mut buffer).await? else {
                 return Ok(());
             };
             if head.get("upgrade").is_some() {
-                self.note(&head, host, &[]);
+                self.note(&head, host, &[], announced.as_ref());
                 return upgraded(stream, &head).await;
             }
             let body = read_body(&mut stream, &mut buffer, &head, false).await?;
-            let action = self.note(&head, host, &body);
+            let action = self.note(&head, host, &body, announced.as_ref());
             if !answer(&mut stream, &head, host, &action).await? {
                 return Ok(());
             }
         }
     }
 
-    fn note(&self, head: &Head, host: usize, body: &[u8]) -> String {
+    fn note(&self, head: &Head, host: usize, body: &[u8], announced: Option<&Value>) -> String {
         let mut headers: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for (name, value) in &head.headers {
             headers.entry(name.clone()).or_default().push(value.clone());
         }
-        let seen = json!({
+        let mut seen = json!({
             "line": head.line,
             "headers": headers,
             "body": String::from_utf8_lossy(body),
         });
+        if let Some(announced) = announced {
+            seen["announced"] = announced.clone();
+        }
         let key = head.get("x-key").unwrap_or_default();
         self.plan(key, head.get("x-plan").unwrap_or_default(), host, seen)
     }

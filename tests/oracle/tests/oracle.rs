@@ -142,6 +142,7 @@ async fn compare(cases: Vec<Case>, sides: &[&'static str]) -> Result<Vec<Outcome
             all.clusters.extend(own.clusters);
             all.routes.extend(own.routes);
             all.endpoints.extend(own.endpoints);
+            all.secrets.extend(own.secrets);
         }
         let proxy = Arc::new(Proxy::start(side, &all, scratch.path()).await?);
         let listeners: Vec<_> = places.iter().map(|place| place.listener).collect();

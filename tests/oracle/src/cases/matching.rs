@@ -40,7 +40,24 @@ pub fn cases() -> Vec<Case> {
     cases.extend(queries());
     cases.extend(hosts());
     cases.push(order());
+    cases.push(counted_letters());
     cases
+}
+
+/// As RE2 reads `\w`, of ASCII alone: with all of Unicode's letters eight of them are too large a program.
+fn counted_letters() -> Case {
+    let targets = [
+        "/abcd_123",
+        "/abcd_12",
+        "/abcd_1234",
+        "/abcd-123",
+        "/abcd_123?x=1",
+    ];
+    case(
+        "regex that counts letters",
+        json!({ "safe_regex": { "regex": r"/\w{8}" } }),
+        targets.map(Request::get).to_vec(),
+    )
 }
 
 fn paths() -> Vec<Case> {

@@ -4,6 +4,7 @@ mod access;
 mod authorizers;
 mod balancing;
 mod breakers;
+mod connections;
 mod faults;
 mod global_limits;
 mod headers;
@@ -44,6 +45,7 @@ pub fn all() -> Vec<Case> {
         protocols::cases(),
         global_limits::cases(),
         http2::cases(),
+        connections::cases(),
         tls::cases(),
         updates::cases(),
     ]

@@ -102,6 +102,7 @@ fn start(place: &Place, hosts: &[(usize, u32)]) -> Resources {
         clusters: vec![discovered(place, "a", json!({}))],
         routes: vec![routes(place, any_host(json!([to(place, "a", json!({}))])))],
         endpoints: vec![endpoints_of(place, hosts)],
+        ..Resources::default()
     }
 }
 
@@ -171,6 +172,7 @@ fn route_change(
                 .zip(&place.hosts)
                 .map(|(name, host)| endpoints(place, name, &[(*host, 1)]))
                 .collect(),
+            ..Resources::default()
         },
         move |stand| async move {
             let changed = Resources {
@@ -218,6 +220,7 @@ fn weights() -> Case {
                 endpoints(place, "a", &[(place.hosts[0], 1)]),
                 endpoints(place, "b", &[(place.hosts[1], 1)]),
             ],
+            ..Resources::default()
         },
         move |stand| async move {
             let changed = Resources {

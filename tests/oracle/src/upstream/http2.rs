@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use http_body_util::combinators::BoxBody;
@@ -35,7 +37,9 @@ pub async fn serve_tls(upstreams: &Upstreams, stream: TcpStream, host: usize) ->
     let stream = tls::acceptor(&["h2", "http/1.1"])?.accept(stream).await?;
     let (_, session) = stream.get_ref();
     let chosen = session.alpn_protocol().map(String::from_utf8_lossy);
-    let seen = json!({ "sni": session.server_name(), "alpn": chosen });
+    let client = session.peer_certificates().and_then(<[_]>::first);
+    let client = client.map(|certificate| STANDARD.encode(certificate));
+    let seen = json!({ "sni": session.server_name(), "alpn": chosen, "client": client });
     let http2 = session.alpn_protocol() == Some(b"h2");
     serve(upstreams, stream, host, Some(seen), http2).await
 }

@@ -1,0 +1,421 @@
+//! What is of a connection rather than of a request: how it begins, how much it carries, and when it ends.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::case::{Case, Stand};
+use crate::client::http2::{Connection, send_http1};
+use crate::client::{self, Request, Response};
+use crate::place::Place;
+use crate::shape::{Resources, any_host, cluster, http, inspecting, one_route, tcp, to, typed};
+use crate::tls;
+
+const GROUP: &str = "connections";
+/// For whatever is waited for, also on a loaded machine.
+const PATIENCE: Duration = Duration::from_secs(20);
+const LOOK_PAUSE: Duration = Duration::from_millis(20);
+/// Younger streams that are cancelled count as an attack: for us those of a second, for Envoy, which rounds down, of two.
+const OLD: Duration = Duration::from_millis(2_200);
+/// The `max_connection_duration` that runs out.
+const BRIEF: Duration = Duration::from_millis(300);
+/// Before the first probe of an idle connection.
+const KEEPALIVE_MINUTES: u64 = 10;
+
+pub fn cases() -> Vec<Case> {
+    vec![
+        expectation("a client that expects 100", "/"),
+        expectation("a client that expects 100 of no route", "/elsewhere"),
+        cancelled(101),
+        // More than may be cancelled young.
+        cancelled(300),
+        cancelled_in_the_log(),
+        renewed(),
+        announced("HTTP", 1),
+        announced("HTTP", 2),
+        announced("TCP", 1),
+        announced("TCP", 2),
+        probed("idle and probed", true),
+        probed("idle and not probed", false),
+        streams(2, 3),
+        streams(100, 1),
+        aged("too old for another request", BRIEF, 2),
+        aged("young enough for another request", 1_000 * BRIEF, 1),
+        aged_stream(),
+        egress(),
+    ]
+}
+
+/// Looks until something is found.
+async fn until<T, F>(what: &str, look: impl Fn() -> F) -> Result<T>
+where
+    F: Future<Output = Result<Option<T>>>,
+{
+    let begin = Instant::now();
+    while begin.elapsed() < PATIENCE {
+        if let Some(found) = look().await? {
+            return Ok(found);
+        }
+        sleep(LOOK_PAUSE).await;
+    }
+    bail!("not within {} s: {what}", PATIENCE.as_secs())
+}
+
+/// Waits until requests of these numbers are at a server.
+async fn arrived(stand: &Stand, numbers: std::ops::Range<usize>) -> Result<()> {
+    until("the requests reach a server", || {
+        let all = numbers.clone().all(|it| !stand.attempts(it).is_empty());
+        std::future::ready(Ok(all.then_some(())))
+    })
+    .await
+}
+
+fn unanswered() -> Request {
+    Request::get("/").plan("*=hang")
+}
+
+/// Begins a request that is not answered, and waits until it is at a server. It ends with the set.
+async fn hold(stand: &Stand, number: usize, held: &mut JoinSet<Result<Response>>) -> Result<()> {
+    let own = stand.clone();
+    held.spawn(async move { own.send(number, &unanswered()).await });
+    arrived(stand, number..number + 1).await
+}
+
+/// Requests of any length to a cluster of all hosts, with `extra` merged into it.
+fn patient(place: &Place, extra: Value) -> Resources {
+    let cluster = cluster(place, "a", &place.hosts, extra);
+    one_route(place, json!({ "timeout": "0s" }), cluster)
+}
+
+/// Whatever bytes to such a cluster; `proxy` is merged into the filter.
+fn passing(place: &Place, mut proxy: Value, extra: Value) -> Resources {
+    proxy["cluster"] = json!(place.cluster("a"));
+    Resources {
+        listeners: vec![tcp(place, proxy)],
+        clusters: vec![cluster(place, "a", &place.hosts, extra)],
+        ..Resources::default()
+    }
+}
+
+fn protocol_options(options: Value) -> Value {
+    let name = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
+    json!({ "typed_extension_protocol_options": { name: typed(name, options) } })
+}
+
+fn at_most_streams(limit: u32) -> Value {
+    let http2 = json!({ "http2_protocol_options": { "max_concurrent_streams": limit } });
+    protocol_options(json!({ "explicit_http_config": http2 }))
+}
+
+fn seconds(duration: Duration) -> String {
+    format!("{:.3}s", duration.as_secs_f64())
+}
+
+async fn connections_made(stand: &Stand, expected: u64) -> Result<Value> {
+    let counters = stand.counters("a", &["upstream_cx_total"]).await?;
+    ensure!(counters["upstream_cx_total"] == expected, "{counters}");
+    Ok(counters)
+}
+
+/// The body is sent only when the proxy has asked for it.
+fn expectation(name: &str, target: &'static str) -> Case {
+    let configuration = |place: &Place| {
+        let mut route = to(place, "a", json!({}));
+        route["match"] = json!({ "path": "/" });
+        Resources {
+            listeners: vec![http(place, any_host(json!([route])), vec![], json!({}))],
+            clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+            ..Resources::default()
+        }
+    };
+    Case::new(GROUP, name, 1, configuration, move |stand| async move {
+        let head = format!(
+            "POST {target} HTTP/1.1\r\nhost: oracle.test\r\nx-key: {}\r\nexpect: 100-continue\r\ncontent-length: 4\r\n\r\n",
+            stand.key(0)
+        );
+        let mut stream = TcpStream::connect(stand.place.listener).await?;
+        stream.write_all(head.as_bytes()).await?;
+        let first = client::read_head(&mut stream, &mut Vec::new()).await?;
+        let first = first.context("no word")?.line;
+        if target != "/" {
+            return Ok(json!({ "first": first }).into());
+        }
+        ensure!(first == "HTTP/1.1 100 Continue", "{first}");
+        stream.write_all(b"body").await?;
+        let response = client::receive(&mut stream, false).await?;
+        let (upstream, log) = (stand.seen(0), stand.log(0).await?);
+        ensure!(upstream[0]["request"]["body"] == "body", "{upstream}");
+        Ok(json!({ "response": response.json(), "upstream": upstream, "log": log }).into())
+    })
+}
+
+/// A client that gives up all its watches is no attacker: its connection goes on.
+fn cancelled(count: usize) -> Case {
+    let name = format!("{count} old streams cancelled at once");
+    let configuration = |place: &Place| patient(place, at_most_streams(100));
+    Case::new(GROUP, name, 1, configuration, move |stand| async move {
+        let connection = Connection::open(stand.place.listener).await?;
+        let mut held = JoinSet::new();
+        for number in 0..count {
+            let request = unanswered().header("x-key", &stand.key(number));
+            let connection = connection.clone();
+            held.spawn(async move { connection.send(&request).await });
+        }
+        arrived(&stand, 0..count).await?;
+        sleep(OLD).await;
+        ensure!(held.try_join_next().is_none(), "one has ended by itself");
+        held.shutdown().await;
+        until("all of them have ended", || async {
+            let active = stand.http_counters(&["downstream_rq_active"]).await?;
+            Ok((active["downstream_rq_active"] == 0).then_some(()))
+        })
+        .await?;
+        let next = Request::get("/").header("x-key", &stand.key(count));
+        let next = connection.send(&next).await?;
+        ensure!(next.status == 200, "{next:?}");
+        Ok(json!({ "next": next.json(), "code": stand.log(0).await?["code"] }).into())
+    })
+}
+
+fn cancelled_in_the_log() -> Case {
+    let name = "a cancelled stream in the log";
+    let configuration = |place: &Place| patient(place, json!({}));
+    Case::new(GROUP, name, 1, configuration, |stand| async move {
+        let connection = Connection::open(stand.place.listener).await?;
+        let request = unanswered().header("x-key", &stand.key(0));
+        tokio::select! {
+            answer = connection.send(&request) => bail!("it has ended by itself: {answer:?}"),
+            there = arrived(&stand, 0..1) => there?,
+        }
+        Ok(stand.log(0).await?.into())
+    })
+}
+
+/// A secret with a new certificate of the run's authority, and that certificate as the servers note it.
+fn client_secret(name: &str) -> Result<(Value, String)> {
+    let key = rcgen::KeyPair::generate()?;
+    let wanted = rcgen::CertificateParams::new(vec!["client.oracle.test".to_owned()])?;
+    let certificate = wanted.signed_by(&key, &tls::identity().issuer)?;
+    let secret = json!({ "name": name, "tls_certificate": {
+        "certificate_chain": { "inline_string": certificate.pem() },
+        "private_key": { "inline_string": key.serialize_pem() },
+    } });
+    Ok((secret, STANDARD.encode(certificate.der())))
+}
+
+/// A pool that is never idle shows a new certificate on its new connections, and leaves the old ones alone.
+fn renewed() -> Case {
+    let configuration = |place: &Place| {
+        let source = json!({ "ads": {}, "resource_api_version": "V3" });
+        let context = typed(
+            "envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext",
+            json!({ "sni": "a.oracle.test", "common_tls_context": {
+                "tls_certificate_sds_secret_configs": [{ "name": place.name, "sds_config": source }],
+                "validation_context": { "trusted_ca": { "inline_string": tls::identity().authority_pem } },
+            } }),
+        );
+        let socket = json!({ "name": "envoy.transport_sockets.tls", "typed_config": context });
+        let first = client_secret(&place.name).map(|(secret, _)| secret);
+        Resources {
+            secrets: first.into_iter().collect(),
+            ..patient(place, json!({ "transport_socket": socket }))
+        }
+    };
+    let name = "a busy pool takes a new certificate";
+    Case::new(GROUP, name, 1, configuration, |stand| async move {
+        let shown = |number| stand.seen(number)[0]["request"]["tls"]["client"].clone();
+        let mut held = JoinSet::new();
+        hold(&stand, 0, &mut held).await?;
+        ensure!(shown(0).is_string(), "no certificate at first");
+        let (secret, certificate) = client_secret(&stand.place.name)?;
+        stand.proxy.change(&Resources {
+            secrets: vec![secret],
+            ..Resources::default()
+        })?;
+        let (begin, last) = (
+            Instant::now(),
+            Request::get("/").plan("*=200+connection:close"),
+        );
+        for number in 1.. {
+            let response = stand.send(number, &last).await?;
+            ensure!(response.status == 200, "{response:?}");
+            if shown(number) == certificate {
+                break;
+            }
+            ensure!(begin.elapsed() < PATIENCE, "the old one is still shown");
+            sleep(LOOK_PAUSE).await;
+        }
+        Ok(json!({ "the first request goes on": held.try_join_next().is_none() }).into())
+    })
+}
+
+/// The server is told each client's address, also where the proxy has an idle connection of another client.
+fn announced(protocol: &'static str, version: u8) -> Case {
+    let configuration = move |place: &Place| {
+        let raw = "envoy.extensions.transport_sockets.raw_buffer.v3.RawBuffer";
+        let inner = json!({ "name": "envoy.transport_sockets.raw_buffer", "typed_config": typed(raw, json!({})) });
+        let wrapper = typed(
+            "envoy.extensions.transport_sockets.proxy_protocol.v3.ProxyProtocolUpstreamTransport",
+            json!({ "config": { "version": format!("V{version}") }, "transport_socket": inner }),
+        );
+        let name = "envoy.transport_sockets.upstream_proxy_protocol";
+        let extra = json!({ "transport_socket": { "name": name, "typed_config": wrapper } });
+        match protocol {
+            "TCP" => passing(place, json!({}), extra),
+            _ => patient(place, extra),
+        }
+    };
+    let name = format!("{protocol} announced by the PROXY protocol {version}");
+    Case::new(GROUP, name, 1, configuration, move |stand| async move {
+        let mut list = Vec::new();
+        for number in 0..2 {
+            let stream = TcpStream::connect(stand.place.listener).await?;
+            let client = stream.local_addr()?.to_string();
+            let request = Request::get("/").header("x-key", &stand.key(number));
+            let response = send_http1(stream, &request).await?;
+            let mut seen = stand.seen(number);
+            ensure!(seen[0].is_object(), "{response:?}");
+            let told = seen[0]["request"]["announced"].take();
+            let expected = json!({ "version": version, "from": client, "to": "LISTENER" });
+            ensure!(told == expected, "{told} for {expected}");
+            list.push(json!({ "response": response.json(), "upstream": seen }));
+        }
+        Ok(Value::from(list).into())
+    })
+}
+
+/// A server for each proxy, so that the kernel's table tells their connections apart.
+fn own_host(place: &Place) -> SocketAddr {
+    place.hosts[usize::from(place.side != "envoy")]
+}
+
+/// Minutes until the kernel probes the connection to a server, 0 for never; nothing while it is not idle.
+fn minutes_to_probe(server: SocketAddr) -> Result<Option<u64>> {
+    const ESTABLISHED: &str = "01";
+    const TICKS_A_MINUTE: u64 = 6_000;
+    let SocketAddr::V4(server) = server else {
+        bail!("{server} is not of IPv4");
+    };
+    let address = u32::from_ne_bytes(server.ip().octets());
+    let remote = format!("{address:08X}:{:04X}", server.port());
+    for line in std::fs::read_to_string("/proc/net/tcp")?.lines() {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        if let [_, _, to, ESTABLISHED, _, timer, ..] = fields[..]
+            && to == remote
+        {
+            return Ok(match timer.split_once(':') {
+                Some(("00", _)) => Some(0),
+                Some(("02", left)) => Some(u64::from_str_radix(left, 16)?.div_ceil(TICKS_A_MINUTE)),
+                _ => None,
+            });
+        }
+    }
+    Ok(None)
+}
+
+fn probed(name: &str, asked: bool) -> Case {
+    let configuration = move |place: &Place| {
+        let keepalive = json!({ "keepalive_time": 60 * KEEPALIVE_MINUTES, "keepalive_interval": 30, "keepalive_probes": 3 });
+        let extra = match asked {
+            true => json!({ "upstream_connection_options": { "tcp_keepalive": keepalive } }),
+            false => json!({}),
+        };
+        let cluster = cluster(place, "a", &[own_host(place)], extra);
+        one_route(place, json!({}), cluster)
+    };
+    Case::new(GROUP, name, 2, configuration, move |stand| async move {
+        let status = stand.send(0, &Request::get("/")).await?.status;
+        let look = || std::future::ready(minutes_to_probe(own_host(&stand.place)));
+        let minutes = until("the connection is idle", look).await?;
+        let expected = if asked { KEEPALIVE_MINUTES } else { 0 };
+        ensure!(minutes == expected, "a probe in {minutes} minutes");
+        Ok(json!({ "status": status, "minutes": minutes }).into())
+    })
+}
+
+/// Streams beyond the limit of a connection get another.
+fn streams(limit: u32, connections: u64) -> Case {
+    let name = format!("six streams, at most {limit} on each");
+    let configuration = move |place: &Place| patient(place, at_most_streams(limit));
+    Case::new(GROUP, name, 1, configuration, move |stand| async move {
+        let mut held = JoinSet::new();
+        for number in 0..6 {
+            hold(&stand, number, &mut held).await?;
+        }
+        Ok(connections_made(&stand, connections).await?.into())
+    })
+}
+
+/// Two requests, between which more than the brief duration passes.
+fn aged(name: &str, longest: Duration, connections: u64) -> Case {
+    let configuration = move |place: &Place| {
+        let options = json!({
+            "common_http_protocol_options": { "max_connection_duration": seconds(longest) },
+            "explicit_http_config": { "http_protocol_options": {} },
+        });
+        patient(place, protocol_options(options))
+    };
+    Case::new(GROUP, name, 1, configuration, move |stand| async move {
+        let first = stand.send(0, &Request::get("/")).await?;
+        sleep(3 * BRIEF).await;
+        let second = stand.send(1, &Request::get("/")).await?;
+        let counters = connections_made(&stand, connections).await?;
+        Ok(json!({ "responses": [first.json(), second.json()], "counters": counters }).into())
+    })
+}
+
+/// The proxy ends a connection that neither end would.
+fn aged_stream() -> Case {
+    let configuration = |place: &Place| {
+        let proxy = json!({ "max_downstream_connection_duration": seconds(BRIEF) });
+        passing(place, proxy, json!({}))
+    };
+    let name = "TCP that is too old";
+    Case::new(GROUP, name, 1, configuration, |stand| async move {
+        let response = stand.send(0, &unanswered()).await?;
+        ensure!(response.took > BRIEF / 2, "{response:?}");
+        Ok(response.json().into())
+    })
+}
+
+/// As a sidecar with an `egressProxy` is told: a known name goes to its server, all else to that proxy, as it came.
+fn egress() -> Case {
+    let configuration = |place: &Place| {
+        let chain = |name: &str| {
+            tcp(place, json!({ "cluster": place.cluster(name) }))["filter_chains"][0].take()
+        };
+        let mut known = chain("known");
+        known["filter_chain_match"] = json!({ "server_names": ["a.oracle.test"] });
+        let mut listener = inspecting(place, json!([known]));
+        listener["default_filter_chain"] = chain("egress");
+        Resources {
+            listeners: vec![listener],
+            clusters: vec![
+                cluster(place, "known", &place.hosts[..1], json!({})),
+                cluster(place, "egress", &place.hosts[1..], json!({})),
+            ],
+            ..Resources::default()
+        }
+    };
+    let name = "HTTPS and TCP to an egress proxy";
+    Case::new(GROUP, name, 2, configuration, |stand| async move {
+        for (number, name) in ["a.oracle.test", "b.oracle.test"].into_iter().enumerate() {
+            let stream = tls::connect(stand.place.listener, name, &["http/1.1"]).await?;
+            let request = Request::get("/").header("x-key", &stand.key(number));
+            send_http1(stream, &request).await?;
+        }
+        stand.send(2, &Request::get("/")).await?;
+        let seen = [0, 1, 2].map(|number| stand.seen(number));
+        let hosts: Value = seen.iter().map(|it| it[0]["host"].clone()).collect();
+        ensure!(hosts == json!([0, 1, 1]), "{hosts}");
+        Ok(json!(seen).into())
+    })
+}

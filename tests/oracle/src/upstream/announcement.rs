@@ -1,0 +1,40 @@
+//! The PROXY protocol's header, by which a proxy says whose connection it passes on.
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use anyhow::{Result, bail, ensure};
+use serde_json::{Value, json};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+
+/// A line of version 1 is never longer, says the specification.
+const MAX_LINE_BYTES: usize = 107;
+/// Version 2: the signature, a client's connection, TCP over IPv4, and the length of its two ends.
+const BINARY: &[u8; 16] = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c";
+
+/// Reads a header of version 1, and no byte more.
+pub async fn text(stream: &mut TcpStream) -> Result<Value> {
+    let mut line = String::new();
+    while !line.ends_with("\r\n") {
+        ensure!(line.len() < MAX_LINE_BYTES, "a line without an end");
+        line.push(stream.read_u8().await?.into());
+    }
+    let words: Vec<&str> = line.trim_end().split(' ').collect();
+    let ["PROXY", "TCP4", from, to, from_port, to_port] = words[..] else {
+        bail!("not of a client over IPv4: {line}");
+    };
+    let (from, to) = (format!("{from}:{from_port}"), format!("{to}:{to_port}"));
+    Ok(json!({ "version": 1, "from": from, "to": to }))
+}
+
+/// Reads a header of version 2, and no byte more.
+pub async fn binary(stream: &mut TcpStream) -> Result<Value> {
+    let mut begin = [0; BINARY.len()];
+    stream.read_exact(&mut begin).await?;
+    ensure!(begin == *BINARY, "not of a client over IPv4: {begin:?}");
+    let from = Ipv4Addr::from(stream.read_u32().await?);
+    let to = Ipv4Addr::from(stream.read_u32().await?);
+    let from = SocketAddrV4::new(from, stream.read_u16().await?);
+    let to = SocketAddrV4::new(to, stream.read_u16().await?);
+    Ok(json!({ "version": 2, "from": from.to_string(), "to": to.to_string() }))
+}
