@@ -2,6 +2,7 @@
 //! cluster of `trireme up`; two services, the second in three versions, from the built-in image.
 //! The manifests are in `tests/workshop/`. `WORKSHOP_PARTS=gateway,split` runs only those parts.
 
+mod authority;
 mod egress;
 mod issuer;
 mod lifecycle;
@@ -123,5 +124,6 @@ fn no_request_is_lost_to_a_new_root() -> Result<()> {
     ])?)?;
     workshop.prepare()?;
     security::rotation(&workshop)?;
+    authority::brought(&workshop)?;
     workshop.cluster.down()
 }
