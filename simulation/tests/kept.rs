@@ -110,8 +110,12 @@ fn every_planted_bug_of_proxies_is_found_in_a_few_seeds() {
         &["--planted", "all", "--within", PROXY_BUGS_WITHIN],
     );
     assert!(output.status.success(), "{}", said(&output));
-    assert_eq!(said(&output).matches(": found by seed").count(), 11);
-    for broken in ["a request for spiffe", "is not renewed in time"] {
+    assert_eq!(said(&output).matches(": found by seed").count(), 12);
+    for broken in [
+        "a request for spiffe",
+        "is not renewed in time",
+        "somebody without an identity has reached",
+    ] {
         assert!(said(&output).contains(broken), "{}", said(&output));
     }
 }

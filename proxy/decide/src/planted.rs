@@ -33,6 +33,9 @@ pub enum Bug {
     AnyServerIdentity = 1 << 9,
     /// A certificate is kept until its stream ends. Property: none runs out while servers answer.
     NoRenewal = 1 << 10,
+    /// Who does not begin TLS is served in the clear by the chain for those who do. Property: nobody without an identity
+    /// reaches a strict workload.
+    PlaintextLetIn = 1 << 11,
 }
 
 /// Every planted bug with its name, for the simulator's command line.
@@ -48,6 +51,7 @@ pub const ALL: &[(Bug, &str)] = &[
     (Bug::NonAtomicSubsetSwitch, "non-atomic-subset-switch"),
     (Bug::AnyServerIdentity, "any-server-identity"),
     (Bug::NoRenewal, "no-renewal"),
+    (Bug::PlaintextLetIn, "plaintext-let-in"),
 ];
 
 // One a thread: a simulation is one thread, and tests beside each other do not meet.

@@ -14,6 +14,7 @@ use trireme_proxy_decide::config::{
     ClientCertDetails, Filter, FilterChain, Listener, MetricOverride, Snapshot, TrafficDirection,
 };
 use trireme_proxy_decide::exchange::PeerCertificate;
+use trireme_proxy_decide::planted::{self, Bug};
 
 use crate::chain;
 use crate::drain::Drain;
@@ -278,18 +279,21 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<Served>, accepted: Accepted) 
             return;
         }
     };
+    let let_in = planted::on(Bug::PlaintextLetIn)
+        && !found.tls
+        && served.listener.direction == TrafficDirection::Inbound;
     let facts = chain::Connection {
         destination,
         source: accepted.peer,
         server_name: found.server_name.as_deref(),
-        tls: found.tls,
+        tls: found.tls || let_in,
         protocols: &found.protocols,
     };
     let Some(chosen) = chain::choose(&served.listener, &facts) else {
         worker.no_filter_chain(&served, accepted.peer, destination, &found);
         return;
     };
-    let Some(secured) = secure(worker, chosen, accepted.peer, transport).await else {
+    let Some(secured) = secure(worker, chosen, accepted.peer, transport, let_in).await else {
         return;
     };
     let (mut transport, protocol) = (secured.transport, secured.protocol);
@@ -332,14 +336,15 @@ struct Secured {
     own_identity: Option<Arc<str>>,
 }
 
-/// Ends TLS, if the chain does.
+/// Ends TLS, if the chain does. Only the planted bug has anybody `let_in` without.
 async fn secure(
     worker: &Rc<Worker>,
     chain: &FilterChain,
     from: SocketAddr,
     transport: Transport,
+    let_in: bool,
 ) -> Option<Secured> {
-    let Some(tls) = &chain.tls else {
+    let Some(tls) = chain.tls.as_ref().filter(|_| !let_in) else {
         return Some(Secured {
             transport,
             protocol: None,

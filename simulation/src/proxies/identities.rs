@@ -28,7 +28,7 @@ use crate::sim::{self, Sim};
 use crate::verdict;
 
 /// Those that only this world can find.
-pub const BUGS: [Bug; 2] = [Bug::AnyServerIdentity, Bug::NoRenewal];
+pub const BUGS: [Bug; 3] = [Bug::AnyServerIdentity, Bug::NoRenewal, Bug::PlaintextLetIn];
 const MESH_NAMESPACE: &str = "istio-system";
 /// Machines with a pod each. The first two keep their accounts, so that every Service has an endpoint.
 const PLACES: usize = 4;

@@ -128,7 +128,7 @@ fn every_planted_bug_is_found() {
         (Bug::NonAtomicSubsetSwitch, atomic),
     ];
     // These need TLS and servers: the simulator finds them.
-    let of_the_driver = [Bug::AnyServerIdentity, Bug::NoRenewal];
+    let of_the_driver = [Bug::AnyServerIdentity, Bug::NoRenewal, Bug::PlaintextLetIn];
     assert_eq!(searches.len() + of_the_driver.len(), ALL.len());
     for (bug, holds) in searches {
         assert!(
