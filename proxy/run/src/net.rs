@@ -11,6 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use trireme_proxy_decide::config::TcpKeepalive;
 
 mod marked;
+pub(crate) mod outbox;
 mod prefixed;
 mod resolve;
 mod system;

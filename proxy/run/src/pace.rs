@@ -11,11 +11,13 @@ use tokio::runtime::Builder;
 use tokio::time::Instant;
 
 /// The longest time between two looks: more saves little.
-const LONGEST: Duration = Duration::from_micros(200);
+const LONGEST: Duration = Duration::from_micros(400);
 /// The time between two looks is this part of an answer's time. A request and its answer wait half of it each, on average.
 const PARTS: u32 = 4;
 /// Requests that must come between two looks, on average: a timer costs as much as being woken twice.
 const WORTHWHILE: u32 = 2;
+/// A worker with fewer requests in a second has time to spare.
+const LOADED_PER_SECOND: u32 = 10_000;
 /// Less is not worth a timer.
 const SHORTEST_PAUSE: Duration = Duration::from_micros(20);
 /// The load is judged this often: after a hundred requests, where it is high enough to matter.
@@ -45,7 +47,9 @@ impl Pace {
         let window = now - *self.window_began.get_or_insert(now);
         if window >= WINDOW {
             let between = self.taken / self.answers.max(1) / PARTS;
-            let worthwhile = between * self.answers >= window * WORTHWHILE;
+            let apart = window / self.answers.max(1);
+            let worthwhile =
+                apart <= (between / WORTHWHILE).min(Duration::from_secs(1) / LOADED_PER_SECOND);
             self.between_looks = if worthwhile { between } else { Duration::ZERO };
             (self.window_began, self.answers, self.taken) = (Some(now), 0, Duration::ZERO);
         }
@@ -61,6 +65,16 @@ thread_local! {
 /// Something that this worker passed on was answered after so long.
 pub fn answered(after: Duration) {
     PACE.with_borrow_mut(|pace| pace.answered(after));
+}
+
+/// Whether so many requests come that they are gathered.
+pub fn is_loaded() -> bool {
+    PACE.with_borrow(|pace| !pace.between_looks.is_zero())
+}
+
+#[cfg(test)]
+pub fn load() {
+    PACE.with_borrow_mut(|pace| pace.between_looks = LONGEST);
 }
 
 /// Has a runtime of this thread keep pace. The simulator's has none.
@@ -96,8 +110,8 @@ mod tests {
     #[test]
     fn many_slow_answers_are_gathered_for_a_part_of_their_time() {
         assert_eq!(pause(&[(300, 400)], 0), Some(100));
-        assert_eq!(pause(&[(300, 50_000)], 0), Some(200));
-        assert_eq!(pause(&[(300, 50_000)], 150), Some(50));
+        assert_eq!(pause(&[(300, 50_000)], 0), Some(400));
+        assert_eq!(pause(&[(300, 50_000)], 350), Some(50));
     }
 
     #[test]
@@ -106,7 +120,7 @@ mod tests {
         // One client that sends its next request at once, alone and beside a few long polls.
         assert_eq!(pause(&[(200, 50)], 0), None);
         assert_eq!(pause(&[(200, 50), (5, 30_000_000)], 0), None);
-        assert_eq!(pause(&[(300, 50_000)], 190), None);
+        assert_eq!(pause(&[(300, 50_000)], 390), None);
     }
 
     #[test]

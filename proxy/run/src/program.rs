@@ -362,10 +362,12 @@ pub fn main(args: impl IntoIterator<Item = String>) -> ExitCode {
 }
 
 pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::LocalRuntime> {
-    crate::pace::keep(&mut Builder::new_current_thread())
+    let runtime = crate::pace::keep(&mut Builder::new_current_thread())
         .enable_all()
         .build_local(LocalOptions::default())
-        .context("starting a worker")
+        .context("starting a worker")?;
+    runtime.spawn_local(crate::net::outbox::run());
+    Ok(runtime)
 }
 
 fn run(options: Options) -> anyhow::Result<()> {

@@ -9,7 +9,8 @@ use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::{
-    Accepted, ConnectOptions, ListenOptions, Listener, Local, Net, Resolved, Stream, resolve,
+    Accepted, ConnectOptions, ListenOptions, Listener, Local, Net, Resolved, Stream, outbox,
+    resolve,
 };
 
 /// Connections that wait for a worker. The kernel caps it at net.core.somaxconn (4096 since Linux 5.4).
@@ -124,7 +125,7 @@ impl Listener for SystemListener {
                 .original_destination
                 .then(|| original_destination(&stream, local));
             Ok(Accepted {
-                stream: Box::new(stream),
+                stream: Box::new(outbox::Socket::new(stream)),
                 peer: unmapped(peer),
                 local,
                 original,
@@ -195,7 +196,7 @@ pub(super) async fn connect(
         SockRef::from(&descriptor).set_tcp_keepalive(&wanted)?;
     }
     let stream = socket.connect(address).await?;
-    Ok(Box::new(stream))
+    Ok(Box::new(outbox::Socket::new(stream)))
 }
 
 impl Net for System {
