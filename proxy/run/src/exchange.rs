@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_LENGTH, DATE, HOST, UPGRADE};
 use http::{HeaderName, HeaderValue, Method};
 use http_body::{Body as _, Frame, SizeHint};
+use trireme_proxy_decide::Nanos;
 use trireme_proxy_decide::config::{Authorizer, HttpProtocol};
 use trireme_proxy_decide::exchange::{
     Attempt as Wanted, Authorization, Context, Effect, Event, Exchange, Mirrored,
@@ -50,6 +51,8 @@ enum Answer {
 pub struct Running {
     http: Rc<HttpConnection>,
     exchange: Exchange,
+    /// When its task's turn began: all that happens within one happens at once.
+    now: Nanos,
     effects: Vec<Effect>,
     deadline: Deadline,
     recorder: Option<Recorder>,
@@ -69,10 +72,9 @@ pub struct Running {
 }
 
 /// Lends the surroundings to a decision.
-fn decide<T>(http: &HttpConnection, then: impl FnOnce(&mut Context<'_>) -> T) -> T {
+fn decide<T>(http: &HttpConnection, now: Nanos, then: impl FnOnce(&mut Context<'_>) -> T) -> T {
     let worker = &http.worker;
     let live: Arc<Live> = worker.live();
-    let now = worker.now();
     worker.with_rng(|rng| {
         then(&mut Context {
             live: &live,
@@ -121,6 +123,10 @@ pub fn head_of(request: Request, tls: bool) -> (RequestHead, Body) {
 }
 
 impl Running {
+    fn turn(&mut self) {
+        self.now = self.http.worker.now();
+    }
+
     fn on(&mut self, event: Event<'_>) {
         let Self {
             http,
@@ -128,7 +134,9 @@ impl Running {
             effects,
             ..
         } = self;
-        decide(http, |context| exchange.on(event, context, effects));
+        decide(http, self.now, |context| {
+            exchange.on(event, context, effects)
+        });
     }
 
     /// Carries out what is to be done, until it has to be waited.
@@ -329,8 +337,7 @@ impl Running {
         let arrival = recorder.arrival(task);
         let before = std::mem::replace(&mut self.arrival, arrival);
         if arrival.bytes != before.bytes {
-            let now = self.http.worker.now();
-            self.exchange.touch(now);
+            self.exchange.touch(self.now);
         }
         if arrival.overflowed && !before.overflowed {
             self.mirrors.clear();
@@ -373,12 +380,15 @@ impl Running {
         if self.deadline.poll(task).is_pending() {
             return Poll::Pending;
         }
+        // It may have been reached within this turn.
+        self.turn();
         self.on(Event::Time);
         Poll::Ready(())
     }
 
     /// Drives the request until there is something to answer.
     fn poll_answer(&mut self, task: &mut Task<'_>) -> Poll<Answer> {
+        self.turn();
         loop {
             if let Some(answer) = self.carry_out() {
                 return Poll::Ready(answer);
@@ -422,6 +432,7 @@ impl Running {
         let request_bytes = self.arrival.bytes;
         http.finished(
             &self.exchange,
+            self.now,
             self.source.take(),
             &self.response_head.headers,
             request_bytes,
@@ -433,6 +444,7 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         if !self.finished {
+            self.turn();
             self.on(Event::DownstreamGone);
             self.carry_out();
             self.finish();
@@ -524,7 +536,8 @@ pub fn handle(
     let source = http.inbound_peer(&mut head.headers);
     let ended = body.is_end_stream();
     let mut effects = Vec::with_capacity(4);
-    let exchange = decide(&http, |context| {
+    let now = http.worker.now();
+    let exchange = decide(&http, now, |context| {
         Exchange::begin(&http.connection, head, ended, context, &mut effects)
     });
     let recorder = (!ended).then(|| {
@@ -537,6 +550,7 @@ pub fn handle(
     let running = Box::new(Running {
         deadline: http.take_deadline(),
         exchange,
+        now,
         effects,
         recorder,
         arrival: Arrival {
@@ -638,6 +652,7 @@ impl http_body::Body for Tracked {
         if this.running.finished {
             return Poll::Ready(None);
         }
+        this.running.turn();
         match Pin::new(&mut this.inner).poll_frame(task) {
             Poll::Ready(None) => {
                 this.end(Event::ResponseEnd);
@@ -646,8 +661,7 @@ impl http_body::Body for Tracked {
             Poll::Ready(Some(Ok(frame))) => {
                 if let Some(data) = frame.data_ref() {
                     this.running.response_bytes += data.len() as u64;
-                    let now = this.running.http.worker.now();
-                    this.running.exchange.touch(now);
+                    this.running.exchange.touch(this.running.now);
                 } else if let Some(trailers) = frame.trailers_ref() {
                     this.running.on(Event::Trailers(&trailers.into()));
                 }
@@ -687,6 +701,7 @@ impl http_body::Body for Tracked {
 impl Drop for Tracked {
     fn drop(&mut self) {
         if !self.running.finished && (self.upgraded || self.inner.is_end_stream()) {
+            self.running.turn();
             self.end(Event::ResponseEnd);
         }
     }

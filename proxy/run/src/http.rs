@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use http::{HeaderValue, StatusCode};
 use tokio::time::Instant;
+use trireme_proxy_decide::Nanos;
 use trireme_proxy_decide::access::Verdict;
 use trireme_proxy_decide::config::{Codec, HttpConnectionManager, TrafficDirection};
 use trireme_proxy_decide::exchange::{Authorization, Connection, Exchange, Protocol as Spoken};
@@ -154,13 +155,14 @@ impl HttpConnection {
     pub(crate) fn finished(
         &self,
         exchange: &Exchange,
+        now: Nanos,
         source: Option<Arc<Peer>>,
         response: &Headers,
         request_bytes: u64,
         response_bytes: u64,
     ) {
         let worker = &self.worker;
-        let outcome = exchange.outcome(worker.now());
+        let outcome = exchange.outcome(now);
         pace::answered(outcome.duration);
         self.stats.remove(HttpStat::RequestActive);
         self.stats.add(HttpStat::RequestCompleted);

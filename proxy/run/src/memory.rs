@@ -65,6 +65,24 @@ fn whole(layout: Layout) -> Layout {
     })
 }
 
+/// # Safety
+/// As [`GlobalAlloc::alloc`]. Apart, so that taking a block that is kept saves no registers.
+#[cold]
+#[inline(never)]
+unsafe fn fresh(layout: Layout) -> *mut u8 {
+    // SAFETY: the caller's promise.
+    unsafe { MiMalloc.alloc(whole(layout)) }
+}
+
+/// # Safety
+/// As [`GlobalAlloc::dealloc`].
+#[cold]
+#[inline(never)]
+unsafe fn free(block: *mut u8, layout: Layout) {
+    // SAFETY: the caller's promise.
+    unsafe { MiMalloc.dealloc(block, whole(layout)) }
+}
+
 impl Stack {
     #[inline]
     fn pop(&self, size: usize) -> Option<*mut u8> {
@@ -108,7 +126,7 @@ unsafe impl GlobalAlloc for Allocator {
         let kept = class(layout)
             .and_then(|(stack, size)| KEPT.try_with(|kept| kept.0[stack].pop(size)).ok()?);
         // SAFETY: the caller's promise of a size above zero.
-        kept.unwrap_or_else(|| unsafe { MiMalloc.alloc(whole(layout)) })
+        kept.unwrap_or_else(|| unsafe { fresh(layout) })
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
@@ -124,7 +142,7 @@ unsafe impl GlobalAlloc for Allocator {
         });
         if !kept {
             // SAFETY: as above.
-            unsafe { MiMalloc.dealloc(block, whole(layout)) };
+            unsafe { free(block, layout) };
         }
     }
 
