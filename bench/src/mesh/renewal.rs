@@ -33,8 +33,9 @@ pub const LIMIT: Duration = Duration::from_secs(10);
 const COUNTED_FOR: u32 = 1000;
 /// Of a certificate. In half of it a thousand can connect, one after the other.
 const LIFE: Duration = Duration::from_secs(40);
-/// Workloads that are told of everything: each holds all services, in this process.
-const WIDE_WORKLOADS: u16 = 50;
+/// Workloads that are told of everything: each holds all services, in this process. With fewer, what servers use at rest would
+/// blur what each costs.
+const WIDE_WORKLOADS: u16 = 250;
 const LOOK_PAUSE: Duration = Duration::from_millis(250);
 
 pub struct Report {

@@ -131,8 +131,7 @@ impl Session {
             );
         }
         if first {
-            let versions = request.initial_resource_versions.iter();
-            subscription.resume(versions.map(|(name, version)| (name.clone(), version.clone())));
+            subscription.resume(&request.initial_resource_versions);
         }
         subscription.check()
     }

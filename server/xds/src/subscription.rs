@@ -177,12 +177,17 @@ impl Subscription {
     }
 
     /// What the client says that it has from before this stream (delta only).
-    pub fn resume(&mut self, versions: impl IntoIterator<Item = (String, String)>) {
+    pub fn resume<'a>(&mut self, versions: impl IntoIterator<Item = (&'a String, &'a String)>) {
+        // In the order of the trees that they go into, each step stays near the last.
+        let mut versions: Vec<_> = versions.into_iter().collect();
+        versions.sort_unstable_by_key(|(name, _)| *name);
         for (name, version) in versions {
             // A version that is not ours never equals one of ours that is sent.
-            let version = u64::from_str_radix(&version, 16).unwrap_or(0);
-            let name: Arc<str> = name.into();
-            self.due.remove(&name);
+            let version = u64::from_str_radix(version, 16).unwrap_or(0);
+            let name = self
+                .due
+                .take(name.as_str())
+                .unwrap_or_else(|| name.as_str().into());
             self.hold(name, Held::Present(version, None));
         }
         self.stale = true;
