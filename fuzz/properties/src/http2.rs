@@ -171,7 +171,7 @@ pub fn h2_server(bytes: &[u8]) {
         for name in ["host", "connection", "transfer-encoding", "upgrade"] {
             assert!(!request.headers.contains_key(name), "{name}");
         }
-        let lengths: Vec<_> = request.headers.get_all("content-length").iter().collect();
+        let lengths: Vec<_> = request.headers.get_all("content-length").collect();
         assert!(lengths.len() <= 1);
         assert_eq!(lengths.len(), usize::from(request.length.is_some()));
     }
