@@ -143,7 +143,8 @@ impl Driver {
         let write = || {
             let path = self.home().join("calls");
             let mut calls = File::options().create(true).append(true).open(path)?;
-            writeln!(calls, "{call} {words}")
+            // In one write: those of calls at the same time would mix.
+            calls.write_all(format!("{call} {words}\n").as_bytes())
         };
         write().map_err(failed)?;
         let order = self.home().join("orders").join(call);
