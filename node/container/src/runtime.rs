@@ -22,10 +22,10 @@ use crate::pipes::Pipes;
 use crate::process::{self, ProcessIdentity};
 use crate::spec::{ContainerSpec, validate_id};
 use crate::state::{
-    ContainerState, ContainerStatus, EXIT_FILE, Exit, RunningState, SHIM_FILE, SPEC_FILE,
+    ContainerState, ContainerStatus, EXIT_FILE, Exit, RunningState, SHIM_FILE, SHIM_LOG, SPEC_FILE,
     STATE_FILE, read_json, write_json,
 };
-use crate::watch::{ShimProcess, lost, read_exit};
+use crate::watch::{ShimProcess, had_a_shim, lost, read_exit};
 
 /// Where the runtime keeps its state and how it starts shims.
 #[derive(Debug, Clone)]
@@ -100,7 +100,7 @@ impl Runtime {
                 }),
             };
             for id in runtime.ids()? {
-                runtime.adopt(&id)?;
+                runtime.adopt(&id).await?;
             }
             Ok(runtime)
         })
@@ -141,9 +141,11 @@ impl Runtime {
         Ok(ids)
     }
 
-    fn adopt(&self, id: &str) -> Result<(), ContainerError> {
+    async fn adopt(&self, id: &str) -> Result<(), ContainerError> {
         let directory = self.directory(id);
-        let Some(spec) = read_json::<ContainerSpec>(&directory.join(SPEC_FILE))? else {
+        let spec = read_json::<ContainerSpec>(&directory.join(SPEC_FILE))?;
+        let begun = spec.is_some() && had_a_shim(&directory, START_TIMEOUT).await;
+        let Some(spec) = spec.filter(|_| begun) else {
             // Its creation was interrupted before anything was started.
             return fs::remove_dir_all(&directory)
                 .map_err(|e| ContainerError::io("remove", &directory, e));
@@ -240,9 +242,12 @@ impl Runtime {
         self.expect_moves();
         write_json(&directory.join(SPEC_FILE), spec, false)?;
         let (near, far) = control::pair().map_err(failed)?;
-        let log_path = directory.join("shim.log");
+        let log_path = directory.join(SHIM_LOG);
         let log =
             fs::File::create(&log_path).map_err(|e| ContainerError::io("create", &log_path, e))?;
+        // The shim inherits the lock, by which our successor knows of it before it has named itself.
+        log.lock()
+            .map_err(|e| ContainerError::io("lock", &log_path, e))?;
         let path = directory.display().to_string();
         // The shim writes that it runs before we hear of it: whoever reads that may wait for its end, or kill it.
         let sender = self.expect_exit(&spec.id);

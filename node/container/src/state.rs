@@ -18,6 +18,8 @@ pub(crate) const SPEC_FILE: &str = "spec.json";
 pub(crate) const STATE_FILE: &str = "state.json";
 pub(crate) const EXIT_FILE: &str = "exit.json";
 pub(crate) const SHIM_FILE: &str = "shim.json";
+/// The shim's standard error, locked as long as that is open.
+pub(crate) const SHIM_LOG: &str = "shim.log";
 pub(crate) const ATTACH_SOCKET: &str = "attach.sock";
 
 /// How a container ended.

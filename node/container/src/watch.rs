@@ -1,7 +1,9 @@
 //! A shim's end, and what it means for its container.
 
+use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use tokio::io::unix::AsyncFd;
@@ -10,10 +12,14 @@ use tokio::process::Child;
 use crate::cgroup::Cgroup;
 use crate::error::ContainerError;
 use crate::spec::ContainerSpec;
-use crate::state::{EXIT_FILE, Exit, RunningState, STATE_FILE, read_json, write_json};
+use crate::state::{
+    EXIT_FILE, Exit, RunningState, SHIM_FILE, SHIM_LOG, STATE_FILE, read_json, write_json,
+};
 
 /// The exit code where nobody saw the program end.
 pub(crate) const LOST_EXIT_CODE: i32 = 255;
+/// A shim names itself within milliseconds, and tells only the agent that started it.
+const LOOK_PAUSE: Duration = Duration::from_millis(2);
 
 pub(crate) enum ShimProcess {
     Child(Child),
@@ -47,6 +53,23 @@ impl ShimProcess {
             let _ = child.start_kill();
         }
         self.wait().await;
+    }
+}
+
+/// Whether an earlier agent got as far as starting a shim. One that is starting is waited for until it has named itself.
+pub(crate) async fn had_a_shim(directory: &Path, patience: Duration) -> bool {
+    let deadline = Instant::now() + patience;
+    loop {
+        // Before its traces are looked for: it leaves none once it has let go of the lock.
+        let lives = File::open(directory.join(SHIM_LOG)).is_ok_and(|log| log.try_lock().is_err());
+        let traces = [SHIM_FILE, STATE_FILE, EXIT_FILE];
+        if traces.iter().any(|file| directory.join(file).exists()) {
+            return true;
+        }
+        if !lives || Instant::now() >= deadline {
+            return lives;
+        }
+        tokio::time::sleep(LOOK_PAUSE).await;
     }
 }
 

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use futures_util::FutureExt as _;
 use trireme_container::{ContainerSpec, ContainerState, Runtime};
 
 use crate::cases;
@@ -12,6 +13,7 @@ cases![
     a_killed_agent_kills_nothing,
     a_lost_shim_ends_its_container,
     interrupted_creations_are_cleared,
+    a_shim_that_has_not_named_itself_is_waited_for,
 ];
 
 /// `agent DIRECTORY CGROUP_ROOT SPEC`: starts the container, says so, and
@@ -132,7 +134,41 @@ async fn interrupted_creations_are_cleared() {
     let runtime = Runtime::open(config(&stand.directory, &stand.cgroup_root))
         .await
         .expect("open");
-    assert!(!containers.join("empty").exists());
-    assert_eq!(runtime.wait("begun").await.expect("wait").exit_code, 255);
+    assert!(!containers.join("empty").exists() && !containers.join("begun").exists());
+    assert_eq!(runtime.list().expect("list"), []);
+    stand.finish().await;
+}
+
+async fn a_shim_that_has_not_named_itself_is_waited_for() {
+    let stand = Stand::new().await;
+    // It stops before it is the shim, and says so.
+    let script = r#"echo $$ > "$0"; kill -STOP $$; exec "$@""#;
+    let said = stand.directory.join("stopped");
+    let mut slow = config(&stand.directory, &stand.cgroup_root);
+    let shim = std::mem::replace(&mut slow.shim_binary, "/bin/sh".into());
+    let [said_text, shim] = [&said, &shim].map(|it| it.display().to_string());
+    slow.shim_args
+        .splice(..0, ["-c".into(), script.into(), said_text, shim]);
+    let earlier = Runtime::open(slow).await.expect("open");
+    let spec = stand.spec("late", "exit 7");
+    let succeeding = async {
+        let pid = loop {
+            let pid = std::fs::read_to_string(&said).unwrap_or_default();
+            let state = std::fs::read_to_string(format!("/proc/{}/stat", pid.trim()));
+            if state.is_ok_and(|it| it.contains(") T ")) {
+                break pid.trim().parse().expect("pid");
+            }
+            tokio::task::yield_now().await;
+        };
+        let mut opening = Runtime::open(config(&stand.directory, &stand.cgroup_root));
+        let at_once = (&mut opening).now_or_never();
+        // SAFETY: plain system call on the shim of this very container.
+        unsafe { libc::kill(pid, libc::SIGCONT) };
+        assert!(at_once.is_none(), "it did not wait");
+        opening.await.expect("open again")
+    };
+    let (started, runtime) = tokio::join!(earlier.create_and_start(&spec), succeeding);
+    started.expect("start");
+    assert_eq!(runtime.wait("late").await.expect("wait").exit_code, 7);
     stand.finish().await;
 }
