@@ -1,6 +1,8 @@
 //! From a connection and a request to an identity: client certificates, tokens of service accounts, bootstrap tokens, and
 //! tokens that others sign.
 
+use std::sync::Arc;
+
 use http::{HeaderMap, header};
 use trireme_model::bootstrap;
 use trireme_model::kinds::SECRET;
@@ -50,25 +52,65 @@ pub(crate) async fn identify(
 ) -> Result<Identity, Status> {
     let identity = match certificate {
         Some(identity) => identity,
-        None => match headers.get(header::AUTHORIZATION) {
-            Some(value) => {
-                let text = value.to_str().map_err(|_| Status::unauthorized())?;
-                let token = text
-                    .split_once(' ')
-                    .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-                let (_, token) = token.ok_or_else(Status::unauthorized)?;
+        None => match bearer(headers)? {
+            Some(token) => {
                 let own = api.token_key.issuer();
                 let audiences = match path.starts_with(MESH_SERVICES) {
                     true => vec![own, TOKEN_AUDIENCE],
                     false => vec![own],
                 };
-                let holder = holder(api, token.trim(), &audiences).await?;
+                let holder = holder(api, token, &audiences).await?;
                 holder.ok_or_else(Status::unauthorized)?
             }
             None => Identity::anonymous(),
         },
     };
     impersonate(&api.authorizer, identity, headers)
+}
+
+/// None where a request has no `Authorization`.
+fn bearer(headers: &HeaderMap) -> Result<Option<&str>, Status> {
+    let Some(value) = headers.get(header::AUTHORIZATION) else {
+        return Ok(None);
+    };
+    let parts = value.to_str().ok().and_then(|text| text.split_once(' '));
+    let parts = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+    let (_, token) = parts.ok_or_else(Status::unauthorized)?;
+    Ok(Some(token.trim()))
+}
+
+/// The token of a service account by which a proxy has opened a stream; in the extensions of its call.
+#[derive(Clone)]
+pub struct MeshToken {
+    api: Arc<Api>,
+    token: String,
+}
+
+impl MeshToken {
+    /// Of a request without a certificate that was found to be `identity`'s.
+    pub(crate) fn of<B>(
+        api: &Arc<Api>,
+        identity: &Identity,
+        request: &http::Request<B>,
+    ) -> Option<Self> {
+        let is_proxy = request.uri().path().starts_with(MESH_SERVICES)
+            && identity.service_account().is_some()
+            && !request.headers().contains_key("impersonate-user");
+        let token = bearer(request.headers()).ok()?.filter(|_| is_proxy)?;
+        Some(Self {
+            api: api.clone(),
+            token: token.to_owned(),
+        })
+    }
+
+    /// Whether it has not ended, and its account and its pod are still there.
+    #[must_use]
+    pub fn is_good(&self) -> bool {
+        let Self { api, token } = self;
+        let audiences = [api.token_key.issuer(), TOKEN_AUDIENCE];
+        let claims = api.token_key.verify(token, &audiences, api.now());
+        claims.is_some_and(|claims| claims.identity(&api.store).is_some())
+    }
 }
 
 /// Whose bearer token it is, if it is good for one of these audiences.

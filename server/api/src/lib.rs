@@ -61,6 +61,7 @@ mod webhook;
 pub use admission::{Ground, Operation, OuterStage, OuterStages, Review};
 pub use api::{Api, ConfigError, bootstrap_objects};
 pub use audit::{Audit, AuditLog};
+pub use authenticate::MeshToken;
 pub use config::{ApiConfig, Limits};
 pub use grpc::GrpcServices;
 pub use identity::{Identity, MASTERS, NODES};

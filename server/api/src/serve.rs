@@ -305,6 +305,7 @@ async fn grpc_of(
             .iter()
             .any(|method| method == path);
     let asker = audit::asker(api, &identity, path, request.headers()).await;
+    let by_token = identity.is_none();
     let identity = match authenticate::identify(
         api,
         identity,
@@ -321,6 +322,9 @@ async fn grpc_of(
     let response = match identity {
         Ok(identity) => {
             let entry = audit::call(api, asker.as_ref(), &identity, &mut request);
+            if by_token && let Some(token) = authenticate::MeshToken::of(api, &identity, &request) {
+                request.extensions_mut().insert(token);
+            }
             request.extensions_mut().insert(identity);
             if let Some(asker) = asker {
                 request.extensions_mut().insert(Asker(asker));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Extensions, Status};
-use trireme_api::Identity;
+use trireme_api::{Identity, MeshToken};
 use trireme_decide::{Change, ObjectKey};
 use trireme_mesh::Mesh;
 use trireme_model::kinds::Kind;
@@ -122,6 +122,14 @@ pub fn admit(source: MeshSource) -> Admit {
         let identity = extensions.get::<Identity>().ok_or_else(|| {
             Status::unauthenticated("a service account token or client certificate is needed")
         })?;
+        if extensions
+            .get::<MeshToken>()
+            .is_some_and(|it| !it.is_good())
+        {
+            return Err(Status::unauthenticated(
+                "the token of this stream has ended, or its pod or account is gone",
+            ));
+        }
         check(identity, node, |key| {
             source
                 .with(|mesh| {

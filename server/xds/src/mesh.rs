@@ -169,6 +169,7 @@ impl Source for MeshSource {
                 logs: BTreeMap::new(),
                 clusters_before: Arc::default(),
                 listeners_before: Arc::default(),
+                request: trireme_xds::node::certificate_request(node).map(str::to_owned),
                 own: None,
             }),
         }))
@@ -196,7 +197,9 @@ struct Made {
     /// What was made before, of which the same resources are kept.
     clusters_before: Arc<Resources>,
     listeners_before: Arc<Resources>,
-    /// Its certificate. A stream ends before that does, and the next has another.
+    /// For the key that it has made last.
+    request: Option<String>,
+    /// Its certificate. A stream that asks for no other ends before that does.
     own: Option<(Order, Arc<Resource>)>,
 }
 
@@ -215,6 +218,13 @@ impl Workload for Member {
         self.made().own.as_ref().map(|(order, _)| order.lifetime)
     }
 
+    fn renew(&self, request: &str) {
+        let mut made = self.made();
+        made.request = Some(request.to_owned());
+        let secrets = made.logs.entry(Kind::Secret).or_default();
+        secrets.note(trireme_mesh::mutual::OWN.into());
+    }
+
     fn look(&self, at: &mut dyn FnMut(&mut dyn View)) {
         let state = self.shared.read();
         if !state.complete {
@@ -226,7 +236,6 @@ impl Workload for Member {
         at(&mut Seen {
             mesh: &state.mesh,
             issue: self.shared.issue.get(),
-            node: &self.node,
             made: &mut made,
             scope: None,
         });
@@ -289,7 +298,6 @@ impl Made {
 struct Seen<'a> {
     mesh: &'a Mesh,
     issue: Option<&'a Issue>,
-    node: &'a Node,
     made: &'a mut Made,
     /// Found once: a stream that begins asks for the endpoints of every cluster.
     scope: Option<Arc<Scope>>,
@@ -303,7 +311,7 @@ impl Seen<'_> {
             by: authority.clone(),
             identity,
             lifetime: self.mesh.view().mesh.certificate_lifetime(),
-            request: trireme_xds::node::certificate_request(self.node).map(str::to_owned),
+            request: self.made.request.clone(),
         };
         if let Some((known, made)) = &self.made.own
             && *known == order

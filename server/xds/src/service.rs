@@ -9,6 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Extensions, Request, Status, Streaming};
+use trireme_xds::node::certificate_request;
 use trireme_xds::pb::envoy::config::core::v3::{Node, node::UserAgentVersionType};
 use trireme_xds::pb::envoy::service::discovery::v3 as discovery;
 use trireme_xds::pb::envoy::service::discovery::v3::aggregated_discovery_service_server::{
@@ -31,6 +32,7 @@ const MAX_STREAM_AGE: Duration = Duration::from_secs(3600);
 const MAX_STREAM_AGE_SPREAD_S: u64 = 600;
 
 /// Says whether the caller, known by what the transport left in the extensions, may be this node.
+/// Asked at a stream's beginning, and for each further certificate.
 pub type Admit = Arc<dyn Fn(&Extensions, &Node) -> Result<(), Status> + Send + Sync>;
 
 /// The aggregated discovery service.
@@ -88,7 +90,7 @@ impl Ads {
             session: Session::new(W::PROTOCOL),
             connected: None,
             expires: Instant::now() + MAX_STREAM_AGE,
-            opened: Instant::now(),
+            certified: Instant::now(),
             ended: false,
             _slot: slot,
         };
@@ -172,6 +174,7 @@ impl Wire for Delta {
 
 /// What is known once the first request has named the node.
 struct Connected {
+    node: Node,
     workload: Arc<dyn Workload>,
     changes: watch::Receiver<u64>,
     registered: Registered,
@@ -183,7 +186,8 @@ struct OpenStream<W: Wire> {
     extensions: Extensions,
     session: Session,
     connected: Option<Connected>,
-    opened: Instant,
+    /// When it last asked for a certificate.
+    certified: Instant,
     expires: Instant,
     ended: bool,
     _slot: OwnedSemaphorePermit,
@@ -202,10 +206,9 @@ impl<W: Wire> OpenStream<W> {
                 return Some((Ok(response), self));
             }
             let connected = self.connected.as_ref();
-            if let Some(life) = connected.and_then(|it| it.workload.certificate_lifetime()) {
-                // Our proxy comes for the next one at half of it; others have to be made to.
-                self.expires = self.expires.min(self.opened + life * 2 / 3);
-            }
+            let life = connected.and_then(|it| it.workload.certificate_lifetime());
+            // Our proxy asks for the next one at half of it; others have to be made to.
+            let due = life.map_or(self.expires, |life| self.certified + life * 2 / 3);
             let changed = async {
                 match &mut self.connected {
                     Some(connected) => connected.changes.changed().await.is_ok(),
@@ -218,7 +221,7 @@ impl<W: Wire> OpenStream<W> {
                     Ok(None) | Err(_) => return None,
                 },
                 there = changed => (!there).then(|| Status::unavailable("the source of configuration has ended")),
-                () = tokio::time::sleep_until(self.expires) => Some(Status::unavailable(
+                () = tokio::time::sleep_until(self.expires.min(due)) => Some(Status::unavailable(
                     "this stream is old; connect again to prove the identity again",
                 )),
                 () = self.ads.closing.cancelled() => Some(Status::unavailable("the server is stopping")),
@@ -245,8 +248,15 @@ impl<W: Wire> OpenStream<W> {
     }
 
     fn take(&mut self, request: &W::Request) -> Result<(), Status> {
-        if self.connected.is_none() {
-            self.connect(W::node(request))?;
+        match &self.connected {
+            None => self.connect(W::node(request))?,
+            Some(connected) => {
+                if let Some(wanted) = W::node(request).and_then(certificate_request) {
+                    (self.ads.admit)(&self.extensions, &connected.node)?;
+                    connected.workload.renew(wanted);
+                    self.certified = Instant::now();
+                }
+            }
         }
         W::take(&mut self.session, request).map_err(|error| match error {
             SessionError::TooManyNames { .. } => Status::resource_exhausted(error.to_string()),
@@ -281,6 +291,7 @@ impl<W: Wire> OpenStream<W> {
         self.expires += Duration::from_secs(registered.id() % MAX_STREAM_AGE_SPREAD_S);
         let changes = workload.changes();
         self.connected = Some(Connected {
+            node: node.clone(),
             workload,
             changes,
             registered,

@@ -101,6 +101,8 @@ pub trait Workload: Send + Sync + 'static {
     fn certificate_lifetime(&self) -> Option<std::time::Duration> {
         None
     }
+    /// Has it get a certificate for another key (PKCS #10, in PEM).
+    fn renew(&self, _request: &str) {}
 }
 
 /// Changes of one kind that are remembered by name. A stream that is further behind compares all

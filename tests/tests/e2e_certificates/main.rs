@@ -1,6 +1,7 @@
 //! Certificates that end within seconds, under a cluster that does not notice.
 
 mod identity;
+mod workloads;
 
 use std::path::Path;
 use std::process::Command;

@@ -1,7 +1,7 @@
 //! The incremental stream: subscribe, take what comes, acknowledge or refuse it, and go to another server when it
 //! breaks. What was taken stays in force meanwhile.
 //!
-//! Each stream asks for a certificate of a new key, so a certificate is renewed by opening another.
+//! Each stream asks for a certificate of a new key, and for another when that is half over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -43,6 +43,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// Envoy's initial fetch timeout: after it a cluster without endpoints has none, and a listener without routes
 /// answers 404.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a renewal is waited for: servers of older releases certify one key for each stream.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A stream that lasted this long was healthy: the pauses start over.
 const HEALTHY: Duration = Duration::from_secs(10);
 /// A server that does not answer pings for this long is gone.
@@ -99,6 +101,8 @@ struct Client {
     listed: bool,
     /// When the certificate that this stream has brought is half over.
     renewal: Option<Instant>,
+    /// Another was asked for, and `renewal` is when it is waited for no longer.
+    renewing: bool,
     last: usize,
 }
 
@@ -114,6 +118,7 @@ pub async fn run(shared: Arc<Shared>, net: Rc<dyn Net>, options: Options) {
         missed: BTreeMap::new(),
         listed: false,
         renewal: None,
+        renewing: false,
         last: 0,
     };
     let mut pause = MIN_PAUSE;
@@ -242,7 +247,15 @@ impl Client {
         Ok(sender)
     }
 
-    /// Ends well when it is time for another certificate.
+    /// Makes a key, and has a request ask for its certificate.
+    fn new_key(&self, request: &mut DeltaDiscoveryRequest) -> Result<Key, ConnectError> {
+        let key = Key::generate()?;
+        let node = request.node.insert(self.options.node.clone());
+        node::set_certificate_request(node, &key.request);
+        Ok(key)
+    }
+
+    /// Ends well when another certificate needs another stream.
     async fn follow(&mut self, server: &str) -> Result<(), ConnectError> {
         let token = match &self.options.token {
             None => None,
@@ -258,9 +271,8 @@ impl Client {
         let sender = self.dial(server).await?;
         self.subscribed.clear();
         let mut first = self.subscription(Kind::Cluster, &BTreeSet::new());
-        let key = Key::generate()?;
-        node::set_certificate_request(first.node.insert(self.options.node.clone()), &key.request);
-        self.renewal = None;
+        let key = self.new_key(&mut first)?;
+        (self.renewal, self.renewing) = (None, false);
         let https = self.options.authorities.is_some();
         let token = token.as_deref().map(str::trim);
         let opening = grpc::open(&sender, https, server, PATH, token, &first);
@@ -275,7 +287,7 @@ impl Client {
         let (shared, node) = (self.shared.clone(), self.options.node.clone());
         tokio::select! {
             biased;
-            ended = self.take_all(&requests, responses, &key) => Ok(ended?),
+            ended = self.take_all(&requests, responses, key) => ended,
             never = reporting::serve(&shared, &sender, https, server, token, node) => match never {},
         }
     }
@@ -284,22 +296,37 @@ impl Client {
         &mut self,
         requests: &Requests,
         mut responses: Responses,
-        key: &Key,
-    ) -> Result<(), StreamError> {
+        mut key: Key,
+    ) -> Result<(), ConnectError> {
         loop {
             let response = match self.renewal.filter(|_| !planted::on(Bug::NoRenewal)) {
                 None => self.next(&mut responses).await?,
                 Some(due) => match tokio::time::timeout_at(due, self.next(&mut responses)).await {
                     Ok(response) => response?,
-                    Err(_) => return Ok(()),
+                    Err(_) if self.renewing => return Ok(()),
+                    Err(_) => {
+                        key = self.renew(requests).await?;
+                        continue;
+                    }
                 },
             };
             if let Some(response) = response {
-                self.take(requests, response, key).await?;
+                self.take(requests, response, &key).await?;
             }
             self.subscribe(requests).await?;
             self.publish();
         }
+    }
+
+    async fn renew(&mut self, requests: &Requests) -> Result<Key, ConnectError> {
+        let mut request = DeltaDiscoveryRequest {
+            type_url: Kind::Secret.type_url().to_owned(),
+            ..DeltaDiscoveryRequest::default()
+        };
+        let key = self.new_key(&mut request)?;
+        requests.send(&request).await?;
+        (self.renewal, self.renewing) = (Some(Instant::now() + RENEWAL_TIMEOUT), true);
+        Ok(key)
     }
 
     /// The next response; none when something that is missing was waited for long enough.
@@ -402,6 +429,7 @@ impl Client {
                     self.known.put(parsed);
                     if own && let Some(secret) = self.known.secrets.get(identity::OWN) {
                         self.renewal = identity::renewal(&self.shared, secret);
+                        self.renewing = false;
                     }
                 }
                 Err(error) => {

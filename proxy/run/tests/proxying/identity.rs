@@ -41,14 +41,13 @@ impl Mesh {
         }
     }
 
-    /// What the next stream asks for.
-    async fn request(&self) -> String {
-        let node = self
-            .plane
-            .request(Kind::Cluster)
-            .await
-            .node
-            .expect("a first request");
+    /// The next request for a certificate: a stream's first is with its clusters, later ones are with its secrets.
+    async fn request(&self, with: Kind) -> String {
+        let node = loop {
+            if let Some(node) = self.plane.request(with).await.node {
+                break node;
+            }
+        };
         node::certificate_request(&node)
             .expect("a request")
             .to_owned()
@@ -100,10 +99,10 @@ impl Mesh {
 fn a_certificate_is_renewed_for_a_new_key_and_the_old_serves_until_then() {
     run(async {
         let mesh = Mesh::start().await;
-        let first = mesh.request().await;
+        let first = mesh.request(Kind::Cluster).await;
         mesh.certify(&first, 4).await.expect("taken");
         let before = mesh.proxy.secrets().1;
-        let second = mesh.request().await;
+        let second = mesh.request(Kind::Secret).await;
         let refusal = mesh
             .certify(&first, 3600)
             .await
@@ -116,6 +115,19 @@ fn a_certificate_is_renewed_for_a_new_key_and_the_old_serves_until_then() {
             before[OWN].private_key
         );
         assert_eq!(Identity::of(&mesh.proxy).expect("an identity").name, WEB);
+    });
+}
+
+#[test]
+fn a_renewal_that_is_not_answered_is_asked_for_on_another_stream() {
+    run(async {
+        let mesh = Mesh::start().await;
+        let first = mesh.request(Kind::Cluster).await;
+        mesh.certify(&first, 4).await.expect("taken");
+        let passed_over = mesh.request(Kind::Secret).await;
+        let third = mesh.request(Kind::Cluster).await;
+        assert!(third != first && third != passed_over);
+        mesh.certify(&third, 3600).await.expect("taken");
     });
 }
 
@@ -157,7 +169,7 @@ fn applications_get_the_identity_and_each_renewal() {
             call("FetchX509SVID", "true").await.headers()["grpc-status"],
             "14"
         );
-        let request = mesh.request().await;
+        let request = mesh.request(Kind::Cluster).await;
         let first = mesh.certify(&request, 3600).await.expect("taken");
         assert_eq!(
             call("FetchX509SVID", "no").await.headers()["grpc-status"],

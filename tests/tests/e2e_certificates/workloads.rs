@@ -1,0 +1,75 @@
+//! The certificates of the mesh.
+
+use anyhow::{Context, Result, ensure};
+use e2e::{Cluster, eventually};
+use serde_json::Value;
+
+use super::{PATIENCE, run};
+
+const OBJECTS: &str = "
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: istio, namespace: istio-system}
+data: {mesh: 'defaultConfig: {proxyMetadata: {SECRET_TTL: 10s}}'}
+---
+apiVersion: v1
+kind: Namespace
+metadata: {name: shop, labels: {istio-injection: enabled}}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: web, namespace: shop}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: web, namespace: shop}
+spec:
+  serviceAccountName: web
+  containers: [{name: hello, image: trireme.local/hello, imagePullPolicy: IfNotPresent}]
+";
+
+#[test]
+fn a_stream_renews_them_as_long_as_its_token_is_good() -> Result<()> {
+    let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
+    let (kubectl, data) = (cluster.kubectl("1.37")?, cluster.data());
+    let data = data.to_str().context("a path")?;
+    let mesh = |line: &str| -> Result<Value> {
+        let words = ["mesh"].into_iter().chain(line.split(' '));
+        let words: Vec<_> = words.chain(["-o", "json", "--data", data]).collect();
+        let (_, said) = run(&words)?;
+        serde_json::from_str(&said).context(said)
+    };
+    let serial = || -> Result<String> {
+        let shown = mesh("identity -n shop pod/web")?;
+        let serial = shown["chain"][0]["serial_number"].as_str();
+        Ok(serial.context("no certificate")?.to_owned())
+    };
+    // When it was opened; none where there is none.
+    let stream = || -> Result<Option<u64>> {
+        let status = mesh("status")?;
+        let mut all = status["workloads"].as_array().context("a list")?.iter();
+        let own = all.find(|it| it.to_string().contains("web.shop"));
+        Ok(own.and_then(|it| it["connected_at"].as_u64()))
+    };
+    let renewed = || {
+        let before = serial()?;
+        eventually("another certificate", PATIENCE, || {
+            ensure!(serial()? != before, "still {before}");
+            Ok(())
+        })
+    };
+    kubectl.apply(OBJECTS)?;
+    eventually("a certificate", PATIENCE, serial)?;
+    renewed()?;
+    let opened = stream()?.context("no stream")?;
+    renewed()?;
+    renewed()?;
+    ensure!(stream()? == Some(opened), "another stream was opened");
+
+    kubectl.ok(&["delete", "serviceaccount", "web", "-n", "shop"])?;
+    eventually("the stream is ended", PATIENCE, || {
+        ensure!(stream()?.is_none(), "it goes on");
+        Ok(())
+    })?;
+    cluster.down()
+}
