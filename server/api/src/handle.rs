@@ -367,13 +367,14 @@ impl Exchange<'_> {
         code: StatusCode,
         outcome: Outcome,
     ) -> Result<Response<Body>, Status> {
-        let mut json = shape::object(
+        let json = shape::object(
             accepted.shape,
             &self.target.kind,
             &outcome.document,
             self.params.text("includeObject"),
             self.caller.api.now(),
         )?;
+        let mut json = shape::in_version(accepted, json);
         if self.method == Method::GET {
             respond::order::kind_first(&mut json);
         }
@@ -424,6 +425,7 @@ impl Exchange<'_> {
         let listing = verb::list::list(&self.caller, &request).await?;
         let include = self.params.text("includeObject");
         let json = shape::list(accepted.shape, &listing, include, self.caller.api.now())?;
+        let json = shape::in_version(accepted, json);
         Ok(respond::document(accepted.encoding, StatusCode::OK, json))
     }
 
@@ -643,6 +645,7 @@ impl Exchange<'_> {
         .await?;
         let include = self.params.text("includeObject");
         let json = shape::list(accepted.shape, &listing, include, self.caller.api.now())?;
+        let json = shape::in_version(accepted, json);
         Ok(respond::document(accepted.encoding, StatusCode::OK, json))
     }
 }

@@ -41,6 +41,8 @@ pub(crate) enum Shape {
 pub(crate) struct Accepted {
     pub encoding: Encoding,
     pub shape: Shape,
+    /// The shape is to be called `meta.k8s.io/v1beta1`.
+    pub beta: bool,
 }
 
 /// One media type of an Accept header with its parameters, in order of preference.
@@ -107,19 +109,21 @@ fn choose(headers: &HeaderMap, has_rows: bool) -> Result<Accepted, Status> {
             "application/yaml" => Encoding::Yaml,
             _ => continue,
         };
-        let group = range.parameter("g");
+        let version = range.parameter("v");
+        let is_known = range.parameter("g") == "meta.k8s.io" && matches!(version, "v1" | "v1beta1");
         let shape = match range.parameter("as") {
             "" => Shape::Whole,
-            _ if !has_rows => continue,
-            "Table" if group == "meta.k8s.io" && range.parameter("v") == "v1" => Shape::Table,
-            "PartialObjectMetadata" | "PartialObjectMetadataList"
-                if group == "meta.k8s.io" && range.parameter("v") == "v1" =>
-            {
-                Shape::Metadata
-            }
+            _ if !has_rows || !is_known => continue,
+            "Table" => Shape::Table,
+            "PartialObjectMetadata" | "PartialObjectMetadataList" => Shape::Metadata,
             _ => continue,
         };
-        return Ok(Accepted { encoding, shape });
+        let beta = shape != Shape::Whole && version == "v1beta1";
+        return Ok(Accepted {
+            encoding,
+            shape,
+            beta,
+        });
     }
     let whole = |range: &MediaRange<'_>| {
         range.media_type == protobuf::MEDIA_TYPE && range.parameter("as").is_empty()
@@ -128,6 +132,7 @@ fn choose(headers: &HeaderMap, has_rows: bool) -> Result<Accepted, Status> {
         true => Ok(Accepted {
             encoding: Encoding::Protobuf,
             shape: Shape::Whole,
+            beta: false,
         }),
         false => Err(not_acceptable()),
     }
@@ -256,6 +261,7 @@ mod tests {
     const JSON: Accepted = Accepted {
         encoding: Encoding::Json,
         shape: Shape::Whole,
+        beta: false,
     };
 
     fn accept(text: &str) -> Result<Accepted, u16> {

@@ -3,13 +3,13 @@
 //! What lies in the store goes out as it lies there: only what cells are made of is read.
 
 use jiff::Timestamp;
-use serde_json::json;
+use serde_json::{Value, json};
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 use trireme_model::table::{IncludeObject, Table, write_partial};
 
 use crate::document::Document;
-use crate::respond::Shape;
+use crate::respond::{Accepted, Shape};
 use crate::verb::list::Listing;
 
 /// Kubernetes ignores an `includeObject` that it does not know.
@@ -102,9 +102,36 @@ pub(crate) fn list(
     }
 }
 
+/// A shape in the version that was asked for.
+pub(crate) fn in_version(accepted: Accepted, json: Vec<u8>) -> Vec<u8> {
+    if accepted.beta
+        && let Ok(mut shaped) = serde_json::from_slice(&json)
+    {
+        call_beta(&mut shaped);
+        return shaped.to_string().into_bytes();
+    }
+    json
+}
+
+/// The older version differs in its name alone.
+pub(crate) fn call_beta(shaped: &mut Value) {
+    if shaped["apiVersion"] != "meta.k8s.io/v1" {
+        return;
+    }
+    shaped["apiVersion"] = "meta.k8s.io/v1beta1".into();
+    for part in ["rows", "items"] {
+        let members = shaped.get_mut(part).and_then(Value::as_array_mut);
+        for member in members.into_iter().flatten() {
+            match member.get_mut("object") {
+                Some(beside) => call_beta(beside),
+                None => call_beta(member),
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
     use trireme_model::kinds::POD;
 
     use super::*;

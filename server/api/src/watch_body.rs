@@ -33,7 +33,11 @@ struct Lines {
 pub(crate) fn respond(
     api: Arc<Api>,
     watching: Watching,
-    Accepted { encoding, shape }: Accepted,
+    Accepted {
+        encoding,
+        shape,
+        beta,
+    }: Accepted,
     include: String,
 ) -> Result<Response<Body>, Status> {
     let lines = Lines {
@@ -48,6 +52,7 @@ pub(crate) fn respond(
         let bytes = lines.next().await?;
         let bytes = match encoding {
             Encoding::Protobuf => messages(&bytes),
+            _ if beta => called_beta(&bytes),
             _ => Ok(bytes),
         };
         Some((bytes.map(Frame::data), lines))
@@ -68,6 +73,18 @@ fn messages(lines: &[u8]) -> Result<Bytes, BodyError> {
     let mut out = Vec::new();
     for event in serde_json::Deserializer::from_slice(lines).into_iter::<Value>() {
         out.extend(protobuf::encode_event(&event?)?);
+    }
+    Ok(out.into())
+}
+
+/// The same events for a client that knows shapes by their older version.
+fn called_beta(lines: &[u8]) -> Result<Bytes, BodyError> {
+    let mut out = Vec::new();
+    for event in serde_json::Deserializer::from_slice(lines).into_iter::<Value>() {
+        let mut event = event?;
+        shape::call_beta(&mut event["object"]);
+        serde_json::to_writer(&mut out, &event)?;
+        out.push(b'\n');
     }
     Ok(out.into())
 }

@@ -252,6 +252,36 @@ async fn tables_are_watched_with_their_columns_once() {
 }
 
 #[tokio::test]
+async fn shapes_have_the_version_that_is_asked_for() {
+    let cluster = Cluster::start().await;
+    cluster
+        .call("POST", CONFIG_MAPS, config_map("a", "1"))
+        .await
+        .ok();
+    for (shape, end, inner) in [
+        ("Table", "", "/rows/0/object"),
+        ("Table", "/a", "/rows/0/object"),
+        (
+            "Table",
+            "?watch=true&timeoutSeconds=1",
+            "/object/rows/0/object",
+        ),
+        ("PartialObjectMetadataList", "", "/items/0"),
+        ("PartialObjectMetadata", "/a", ""),
+    ] {
+        let accept = format!("application/json;as={shape};v=v1beta1;g=meta.k8s.io");
+        let (path, accept) = (format!("{CONFIG_MAPS}{end}"), [("accept", &*accept)]);
+        let answer = cluster
+            .send(Some(admin()), "GET", &path, &accept, "")
+            .await
+            .ok();
+        let inner = answer.pointer(inner).unwrap_or_else(|| panic!("{answer}"));
+        assert_eq!(inner["apiVersion"], "meta.k8s.io/v1beta1", "{answer}");
+        assert!(!answer.to_string().contains("meta.k8s.io/v1\""), "{answer}");
+    }
+}
+
+#[tokio::test]
 async fn many_writes_reach_every_watcher_in_order() {
     let cluster = Cluster::start().await;
     let list = cluster.get(CONFIG_MAPS).await.ok();
