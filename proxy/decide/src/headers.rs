@@ -72,6 +72,13 @@ impl Headers {
         Self(Vec::new())
     }
 
+    /// None, with room for so many.
+    #[must_use]
+    #[inline]
+    pub fn with_capacity(room: usize) -> Self {
+        Self(Vec::with_capacity(room))
+    }
+
     /// Makes room for so many more.
     pub fn reserve(&mut self, more: usize) {
         self.0.reserve(more);

@@ -53,6 +53,8 @@ pub struct Running {
     exchange: Exchange,
     /// When its task's turn began: all that happens within one happens at once.
     now: Nanos,
+    /// Whoever has got it goes on with it in the same turn: the clock need not be read again.
+    handed_on: bool,
     effects: Vec<Effect>,
     deadline: Deadline,
     recorder: Option<Recorder>,
@@ -124,7 +126,9 @@ pub fn head_of(request: Request, tls: bool) -> (RequestHead, Body) {
 
 impl Running {
     fn turn(&mut self) {
-        self.now = self.http.worker.now();
+        if !std::mem::take(&mut self.handed_on) {
+            self.now = self.http.worker.now();
+        }
     }
 
     fn on(&mut self, event: Event<'_>) {
@@ -445,7 +449,10 @@ impl Drop for Running {
     fn drop(&mut self) {
         if !self.finished {
             self.turn();
-            self.on(Event::DownstreamGone);
+            self.on(match self.http.resetting.get() {
+                true => Event::DownstreamReset,
+                false => Event::DownstreamGone,
+            });
             self.carry_out();
             self.finish();
         }
@@ -507,6 +514,7 @@ fn forwarded(mut running: Box<Running>) -> Reply {
         Body::Empty
     } else {
         let upgraded = upgrade.is_some();
+        running.handed_on = !upgraded;
         Body::Boxed(Box::pin(Tracked {
             inner: body,
             running,
@@ -551,6 +559,7 @@ pub fn handle(
         deadline: http.take_deadline(),
         exchange,
         now,
+        handed_on: true,
         effects,
         recorder,
         arrival: Arrival {
@@ -662,6 +671,8 @@ impl http_body::Body for Tracked {
                 if let Some(data) = frame.data_ref() {
                     this.running.response_bytes += data.len() as u64;
                     this.running.exchange.touch(this.running.now);
+                    // It ends when its last piece is taken, as in Envoy.
+                    this.running.handed_on = this.inner.is_end_stream();
                 } else if let Some(trailers) = frame.trailers_ref() {
                     this.running.on(Event::Trailers(&trailers.into()));
                 }

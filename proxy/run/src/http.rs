@@ -1,6 +1,6 @@
 //! A client's HTTP connection: which HTTP it speaks, its requests, and what is counted and logged of each.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -44,6 +44,8 @@ pub struct HttpConnection {
     pub connection: Arc<Connection>,
     /// The most of a request's body that is kept.
     pub buffer_limit: usize,
+    /// Set while a request is dropped whose stream the client has reset.
+    pub resetting: Rc<Cell<bool>>,
     stats: Arc<HttpStats>,
     inbound: bool,
     /// Who the client is by his certificate.
@@ -177,6 +179,7 @@ impl HttpConnection {
         if outcome
             .flags
             .contains(Flags::DOWNSTREAM_CONNECTION_TERMINATION)
+            || outcome.flags.contains(Flags::DOWNSTREAM_REMOTE_RESET)
         {
             self.stats.add(HttpStat::RequestReceivedReset);
         }
@@ -346,6 +349,7 @@ pub async fn serve(
         downstream,
         connection: Arc::new(connection),
         stats: stats.clone(),
+        resetting: Rc::default(),
         deadlines: RefCell::default(),
     });
     let most = manager.max_connection_duration;
@@ -463,6 +467,7 @@ async fn serve_http2(
         keepalive_interval: http2.keepalive_interval,
         keepalive_timeout: http2.keepalive_timeout.unwrap_or(h2::KEEPALIVE_TIMEOUT),
         drain: drain.clone(),
+        resetting: http.resetting.clone(),
     };
     let handler = |request: h2::Request, body| {
         let head = RequestHead {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 /// The longest time between two looks: more saves little.
 const LONGEST: Duration = Duration::from_micros(400);
 /// The time between two looks is this part of an answer's time. A request and its answer wait half of it each, on average.
-const PARTS: u32 = 4;
+const PARTS: u32 = 2;
 /// Requests that must come between two looks, on average: a timer costs as much as being woken twice.
 const WORTHWHILE: u32 = 2;
 /// A worker with fewer requests in a second has time to spare.
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn many_slow_answers_are_gathered_for_a_part_of_their_time() {
-        assert_eq!(pause(&[(300, 400)], 0), Some(100));
+        assert_eq!(pause(&[(300, 400)], 0), Some(200));
         assert_eq!(pause(&[(300, 50_000)], 0), Some(400));
         assert_eq!(pause(&[(300, 50_000)], 350), Some(50));
     }

@@ -125,7 +125,14 @@ impl Exchange {
                 self.grpc_status = crate::retry::grpc_status(trailers).or(self.grpc_status);
             }
             Event::ResponseEnd => self.response_end(context, effects),
-            Event::DownstreamGone => self.downstream_gone(context, effects),
+            Event::DownstreamGone => {
+                let flag = Flags::DOWNSTREAM_CONNECTION_TERMINATION;
+                self.left(flag, "downstream_remote_disconnect", context, effects);
+            }
+            Event::DownstreamReset => {
+                let flag = Flags::DOWNSTREAM_REMOTE_RESET;
+                self.left(flag, "http2.remote_reset", context, effects);
+            }
             Event::RateLimit(answer) => self.rate_limit_answered(answer, context, effects),
             Event::Authorization(answer) => self.authorized(answer, context, effects),
             Event::Time => self.time(context, effects),
@@ -232,9 +239,16 @@ impl Exchange {
         let _ = effects;
     }
 
-    fn downstream_gone(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
-        self.flags.insert(Flags::DOWNSTREAM_CONNECTION_TERMINATION);
-        self.details = Cow::Borrowed("downstream_remote_disconnect");
+    /// The client wants no answer any more.
+    fn left(
+        &mut self,
+        flag: Flags,
+        details: &'static str,
+        context: &mut Context<'_>,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.flags.insert(flag);
+        self.details = Cow::Borrowed(details);
         self.cancel(effects);
         self.finish(context.now);
     }

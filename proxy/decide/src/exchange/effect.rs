@@ -51,8 +51,10 @@ pub enum Event<'a> {
     Trailers(&'a Headers),
     /// The answer has come in full and was passed on.
     ResponseEnd,
-    /// The client went away or reset its stream.
+    /// The client went away.
     DownstreamGone,
+    /// The client reset its stream.
+    DownstreamReset,
     /// The rate limit service answered.
     RateLimit(RateLimitAnswer),
     /// The authorizer answered, or did not in time.

@@ -26,6 +26,12 @@ pub(super) enum Framing {
     UntilClose,
 }
 
+fn make_room(output: &mut Vec<u8>) {
+    if output.capacity() == 0 {
+        *output = Vec::with_capacity(HEAD_ROOM_BYTES);
+    }
+}
+
 fn put_headers(output: &mut Vec<u8>, headers: &Headers) {
     for (name, value) in headers {
         put_header(output, name, value);
@@ -69,7 +75,7 @@ pub(super) fn response_head(
     close: bool,
     old: bool,
 ) -> Framing {
-    output.reserve(HEAD_ROOM_BYTES);
+    make_room(output);
     output.extend_from_slice(b"HTTP/1.1 ");
     put_number(output, u64::from(status.as_u16()));
     output.push(b' ');
@@ -116,7 +122,7 @@ pub(super) fn request_head(
     known: Option<u64>,
     has_body: bool,
 ) -> Framing {
-    output.reserve(HEAD_ROOM_BYTES);
+    make_room(output);
     output.extend_from_slice(head.method.as_str().as_bytes());
     output.push(b' ');
     output.extend_from_slice(head.path.as_str().as_bytes());

@@ -94,7 +94,7 @@ impl HeadEnd {
             .iter()
             .take_while(|byte| matches!(byte, b'\r' | b'\n'))
             .count();
-        let mut at = self.seen.max(start);
+        let mut at = skip_lines(buffer, self.seen.max(start));
         while at < buffer.len() {
             let Some(next) = memchr::memchr(b'\n', &buffer[at..]) else {
                 break;
@@ -129,6 +129,23 @@ impl HeadEnd {
             Ok(length)
         }
     }
+}
+
+/// Goes on, sixteen bytes at a time, as long as no line among them can be empty.
+fn skip_lines(buffer: &[u8], mut at: usize) -> usize {
+    while let Some(bytes) = buffer.get(at..).and_then(<[u8]>::first_chunk::<17>) {
+        // Without branches, so that it becomes a few instructions on vectors.
+        let mut any = false;
+        for place in 0..16 {
+            let next = bytes[place + 1];
+            any |= (bytes[place] == b'\n') & ((next == b'\n') | (next == b'\r'));
+        }
+        if any {
+            break;
+        }
+        at += 16;
+    }
+    at
 }
 
 /// A request's head.
@@ -178,8 +195,7 @@ fn parser_error(error: httparse::Error) -> HeadError {
 }
 
 fn headers_from(head: &Bytes, parsed: &[httparse::Header<'_>]) -> Result<Headers, HeadError> {
-    let mut headers = Headers::new();
-    headers.reserve(parsed.len() + SPARE_HEADERS);
+    let mut headers = Headers::with_capacity(parsed.len() + SPARE_HEADERS);
     for header in parsed {
         let name = HeaderName::from_bytes(header.name.as_bytes())
             .map_err(|_| HeadError::Malformed("a header's name is malformed"))?;
@@ -194,13 +210,17 @@ fn headers_from(head: &Bytes, parsed: &[httparse::Header<'_>]) -> Result<Headers
 /// Room for the headers that a proxy adds, so that the list does not grow again.
 const SPARE_HEADERS: usize = 8;
 
+/// The members of a header that is a list.
+fn tokens<'a>(headers: &'a Headers, name: &'a HeaderName) -> impl Iterator<Item = &'a [u8]> {
+    let values = headers.get_all(name).map(HeaderValue::as_bytes);
+    let parts = values.flat_map(|value| value.split(|byte| *byte == b','));
+    parts.map(<[u8]>::trim_ascii)
+}
+
 /// Whether a list header has a token.
 #[must_use]
 pub fn has_token(headers: &Headers, name: &HeaderName, token: &str) -> bool {
-    headers
-        .get_all(name)
-        .flat_map(|value| value.as_bytes().split(|byte| *byte == b','))
-        .any(|part| part.trim_ascii().eq_ignore_ascii_case(token.as_bytes()))
+    tokens(headers, name).any(|part| part.eq_ignore_ascii_case(token.as_bytes()))
 }
 
 /// Headers that one Connection may name: more are refused, as Envoy does.
@@ -210,9 +230,7 @@ const NOT_NAMED: [&str; 3] = ["x-forwarded-for", "x-forwarded-host", "x-forwarde
 
 /// Whether Connection names nothing that a client may not take away from those behind.
 fn names_its_own(headers: &Headers) -> bool {
-    let values = headers.get_all(CONNECTION).map(HeaderValue::as_bytes);
-    let names = values.flat_map(|value| value.split(|byte| *byte == b','));
-    for (before, name) in names.map(<[u8]>::trim_ascii).enumerate() {
+    for (before, name) in tokens(headers, &CONNECTION).enumerate() {
         let forwarded = NOT_NAMED
             .iter()
             .any(|not| name.eq_ignore_ascii_case(not.as_bytes()));

@@ -1,7 +1,7 @@
 //! A client's connection: one task drives it and all of its streams. It reads once, lets every stream that has
 //! something to do have its turn, and writes once.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -44,6 +44,8 @@ pub struct Serving {
     pub keepalive_timeout: Duration,
     /// Says when to ask clients to go.
     pub drain: Drain,
+    /// Set while what handles a stream is dropped because the client has reset that.
+    pub resetting: Rc<Cell<bool>>,
 }
 
 /// What ended a connection well.
@@ -56,18 +58,24 @@ pub enum Ended {
 }
 
 /// Answers one request, to the last byte of its response.
-async fn answered(handle: Handle, method: Method, handling: impl Future<Output = Response>) {
-    let mut handle = handle;
+async fn answered(
+    mut handle: Handle,
+    method: Method,
+    resetting: &Cell<bool>,
+    handling: impl Future<Output = Response>,
+) {
     let response = {
         let mut handling = pin!(handling);
         std::future::poll_fn(|context| {
             if handle.poll_lost(context).is_ready() {
+                resetting.set(handle.was_reset());
                 return Poll::Ready(None);
             }
             handling.as_mut().poll(context).map(Some)
         })
         .await
     };
+    resetting.set(false);
     let Some(response) = response else { return };
     let Response {
         status,
@@ -120,6 +128,9 @@ async fn answered(handle: Handle, method: Method, handling: impl Future<Output =
     if sent.is_err() {
         // What was promised cannot be kept.
         handle.given_up = Reason::INTERNAL_ERROR;
+        resetting.set(handle.was_reset());
+        drop(outgoing);
+        resetting.set(false);
     }
 }
 
@@ -242,7 +253,8 @@ where
             Body::Stream(Incoming::of_request(shared, arrived.stream))
         };
         let method = arrived.request.method.clone();
-        answered(handle, method, handler(arrived.request, body))
+        let handling = handler(arrived.request, body);
+        answered(handle, method, &serving.resetting, handling)
     };
     let mut clock = Clock::new(
         serving.idle_timeout,

@@ -242,6 +242,13 @@ impl Handle {
         }
     }
 
+    /// Whether it ended by the peer's word, and not with its connection.
+    pub(super) fn was_reset(&self) -> bool {
+        let connection = self.connection.borrow();
+        let lost = connection.streams.get(&self.number).and_then(|it| it.lost);
+        matches!(lost, Some(Lost::Reset(_) | Lost::Refused))
+    }
+
     /// The head of the response.
     pub(super) fn poll_head(
         &self,

@@ -75,6 +75,7 @@ async fn serve(shared: &Arc<Shared>, stream: UnixStream) {
         idle_timeout: None,
         keepalive_interval: None,
         keepalive_timeout: h2::KEEPALIVE_TIMEOUT,
+        resetting: std::rc::Rc::default(),
         drain: Drain::new(),
     };
     let handler = |request: h2::Request, _| {

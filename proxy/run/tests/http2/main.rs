@@ -64,6 +64,7 @@ fn serving(options: Options) -> Serving {
         keepalive_interval: None,
         keepalive_timeout: Duration::from_secs(10),
         drain: Drain::new(),
+        resetting: std::rc::Rc::default(),
     }
 }
 
