@@ -7,7 +7,7 @@ pub struct Difference {
     pub reason: &'static str,
 }
 
-pub const DELIBERATE: &[Difference] = &[
+const DELIBERATE: &[Difference] = &[
     Difference {
         case: "protocol/a folded header",
         reason: "a line that continues a header is refused with 400 (RFC 9112, 5.2): proxies that read it differently \
@@ -42,16 +42,10 @@ pub const DELIBERATE: &[Difference] = &[
     },
 ];
 
-/// Known to be wrong, and by whom to be made right.
-pub const OPEN: &[Difference] = &[Difference {
-    case: "connections/a cancelled stream in the log",
-    reason: "a stream that its client resets has the flag DC, as one whose connection ends; Envoy has DR for it. \
-             proxy/run's HTTP/2 server would have to tell an exchange why it is dropped",
-}];
-
-pub fn find(list: &'static [Difference], group: &str, name: &str) -> Option<&'static Difference> {
+pub fn find(group: &str, name: &str) -> Option<&'static Difference> {
     let full = format!("{group}/{name}");
-    list.iter()
+    DELIBERATE
+        .iter()
         .find(|difference| match difference.case.strip_suffix('*') {
             Some(prefix) => full.starts_with(prefix),
             None => full == difference.case,

@@ -43,6 +43,11 @@ pub fn service(number: usize, port: u16) -> SocketAddr {
     address(0, number, port)
 }
 
+/// Where a proxy asks for names.
+pub fn name_server(side: &str) -> SocketAddr {
+    service(usize::from(side != "envoy"), 53)
+}
+
 impl Place {
     pub fn new(
         name: &str,

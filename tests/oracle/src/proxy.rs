@@ -331,7 +331,7 @@ fn envoy(ads: SocketAddr, admin: SocketAddr, scratch: &Path) -> Result<Command> 
     });
     let path = scratch.join("envoy.json");
     std::fs::write(&path, bootstrap.to_string())?;
-    let mut command = Command::new(envoy_program()?);
+    let mut command = with_name_server(&envoy_program()?, "envoy", scratch)?;
     command
         .arg("--config-path")
         .arg(&path)
@@ -340,8 +340,20 @@ fn envoy(ads: SocketAddr, admin: SocketAddr, scratch: &Path) -> Result<Command> 
     Ok(command)
 }
 
+/// Runs a program with a `resolv.conf` of its own.
+fn with_name_server(program: &Path, side: &str, scratch: &Path) -> Result<Command> {
+    let file = scratch.join(format!("{side}.resolv.conf"));
+    let server = place::name_server(side).ip();
+    std::fs::write(&file, format!("nameserver {server}\n"))?;
+    let script = r#"mount --bind "$0" /etc/resolv.conf && exec "$@""#;
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-c", script]);
+    command.arg(file).arg(program);
+    Ok(command)
+}
+
 fn own(ads: SocketAddr, admin: SocketAddr, scratch: &Path) -> Result<Command> {
-    let mut command = Command::new(own_program()?);
+    let mut command = with_name_server(&own_program()?, "trireme", scratch)?;
     command
         .arg("router")
         .args([

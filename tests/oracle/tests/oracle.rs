@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use oracle::case::{self, Case, Observation, Stand};
-use oracle::differences::{self, DELIBERATE, OPEN};
+use oracle::differences;
 use oracle::place::Place;
 use oracle::proxy::{self, Proxy};
 use oracle::shape::Resources;
@@ -33,19 +33,16 @@ struct Outcome {
 }
 
 /// The report's column.
-const WRONG: usize = 3;
+const WRONG: usize = 2;
 
 impl Outcome {
     /// The report's column, and a word.
     fn verdict(&self) -> (usize, &'static str) {
-        let deliberate = differences::find(DELIBERATE, self.group, &self.name);
-        let open = differences::find(OPEN, self.group, &self.name);
-        match (&self.result, deliberate, open) {
-            (Ok(()), None, None) => (0, "same"),
-            (Ok(()), ..) => (WRONG, "SAME, though listed as different"),
-            (Err(_), Some(_), _) => (1, "different on purpose"),
-            (Err(_), None, Some(_)) => (2, "different, open"),
-            (Err(_), None, None) => (WRONG, "DIFFERENT"),
+        match (&self.result, differences::find(self.group, &self.name)) {
+            (Ok(()), None) => (0, "same"),
+            (Ok(()), Some(_)) => (WRONG, "SAME, though listed as different"),
+            (Err(_), Some(_)) => (1, "different on purpose"),
+            (Err(_), None) => (WRONG, "DIFFERENT"),
         }
     }
 
@@ -59,9 +56,7 @@ impl Outcome {
         if let Err(error) = &self.result {
             println!("      {error:#}");
         }
-        let listed = differences::find(DELIBERATE, self.group, &self.name)
-            .or_else(|| differences::find(OPEN, self.group, &self.name));
-        if let Some(difference) = listed {
+        if let Some(difference) = differences::find(self.group, &self.name) {
             println!("      listed: {}", difference.reason);
         }
     }
@@ -216,7 +211,7 @@ async fn run(case: &Case, stands: Vec<Stand>) -> Result<()> {
 }
 
 fn report(outcomes: &[Outcome], took: Duration) -> Result<()> {
-    let mut groups: BTreeMap<&str, [usize; 4]> = BTreeMap::new();
+    let mut groups: BTreeMap<&str, [usize; 3]> = BTreeMap::new();
     let mut failures = Vec::new();
     for outcome in outcomes {
         let (column, _) = outcome.verdict();
@@ -227,11 +222,11 @@ fn report(outcomes: &[Outcome], took: Duration) -> Result<()> {
         }
     }
     println!(
-        "\n{:<12} {:>6} {:>12} {:>6} {:>8}",
-        "group", "same", "on purpose", "open", "wrong"
+        "\n{:<12} {:>6} {:>12} {:>8}",
+        "group", "same", "on purpose", "wrong"
     );
-    for (group, [same, deliberate, open, wrong]) in &groups {
-        println!("{group:<12} {same:>6} {deliberate:>12} {open:>6} {wrong:>8}");
+    for (group, [same, deliberate, wrong]) in &groups {
+        println!("{group:<12} {same:>6} {deliberate:>12} {wrong:>8}");
     }
     println!(
         "{} cases in {:.0} s, {} wrong",

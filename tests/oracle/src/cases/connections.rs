@@ -55,7 +55,7 @@ pub fn cases() -> Vec<Case> {
 }
 
 /// Looks until something is found.
-async fn until<T, F>(what: &str, look: impl Fn() -> F) -> Result<T>
+pub(super) async fn until<T, F>(what: &str, look: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = Result<Option<T>>>,
 {
@@ -195,7 +195,7 @@ fn cancelled_in_the_log() -> Case {
             answer = connection.send(&request) => bail!("it has ended by itself: {answer:?}"),
             there = arrived(&stand, 0..1) => there?,
         }
-        Ok(stand.log(0).await?.into())
+        Ok(json!(stand.lines(1).await?).into())
     })
 }
 

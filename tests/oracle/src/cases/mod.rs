@@ -12,6 +12,7 @@ mod http2;
 mod identities;
 mod limits;
 mod matching;
+mod names;
 mod outliers;
 mod protocols;
 mod retries;
@@ -46,6 +47,7 @@ pub fn all() -> Vec<Case> {
         global_limits::cases(),
         http2::cases(),
         connections::cases(),
+        names::cases(),
         tls::cases(),
         updates::cases(),
     ]
