@@ -1,4 +1,4 @@
-//! The API beside others' word on it: kube-apiserver, a controller of Kubernetes' own, PyPI's kubernetes-validate, and the manifests of
+//! The API beside others' word on it: kube-apiserver, a controller of Kubernetes' own and one of kube-rs, PyPI's kubernetes-validate, and the manifests of
 //! well-known operators. The programs in `tests/parity` say what is compared.
 //!
 //! Kubernetes' programs and the operators' repositories are no part of ours. Where the folder with them is missing, the test says so.
@@ -112,5 +112,19 @@ fn a_controller_of_client_go_reconciles() -> Result<()> {
     controller.kill()?;
     controller.wait()?;
     outcome.with_context(|| cluster.logs())?;
+    cluster.down()
+}
+
+#[test]
+#[ignore = "compiles kube-rs; scripts/test.sh long runs it"]
+fn a_controller_of_kube_rs_reconciles() -> Result<()> {
+    let cluster = Cluster::up(&UP)?;
+    let status = Command::new(env!("CARGO"))
+        .args(["run", "--locked", "--quiet"])
+        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("parity/controller"))
+        .env("CARGO_TARGET_DIR", peers().join("kube-rs"))
+        .env("KUBECONFIG", cluster.data().join("kubeconfig"))
+        .status()?;
+    ensure!(status.success(), "{status}\n{}", cluster.logs());
     cluster.down()
 }
