@@ -3,7 +3,8 @@
 # are cores. Begins with the committed corpus and what earlier runs on this machine found interesting.
 # Usage: scripts/fuzz.sh [SECONDS [PROPERTY...]]
 # A find is left in ~/.cache/trireme/fuzz/finds/PROPERTY: its bytes belong into fuzz/corpus/PROPERTY with the fix.
-# Exits with 75 where a nightly compiler or cargo-fuzz is missing: the same properties hold in `make test` by a seed.
+# A nightly compiler, where there is one, adds AddressSanitizer. Exits with 75 where cargo-fuzz cannot be had:
+# the same properties hold in `make test` by a seed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 version=0.13.2
@@ -14,10 +15,11 @@ place="$HOME/.cache/trireme/fuzz"
 export PATH="$HOME/.cargo/bin:$tools/bin:$PATH"
 
 missing() { printf 'fuzz: not run: %s\n' "$*" >&2; exit 75; }
-command -v rustup >/dev/null 2>&1 || missing 'there is no rustup to bring a nightly compiler'
-if ! rustup toolchain list | grep '^nightly' > /dev/null; then
-  echo 'fuzz: installing a nightly compiler with rustup (libFuzzer needs one)'
-  rustup toolchain install nightly --profile minimal || missing 'no nightly compiler: rustup toolchain install nightly'
+build=(cargo fuzz build --sanitizer none)
+if rustup toolchain list 2>/dev/null | grep '^nightly' > /dev/null; then
+  build=(cargo +nightly fuzz build)
+else
+  echo 'fuzz: without AddressSanitizer, which needs a nightly compiler (rustup toolchain install nightly)'
 fi
 if ! "$tools/bin/cargo-fuzz" --version 2>/dev/null | grep -x "cargo-fuzz $version" > /dev/null; then
   echo "fuzz: installing cargo-fuzz $version into $tools"
@@ -32,7 +34,7 @@ export CARGO_TARGET_DIR="$place/target"
 [ $# -gt 0 ] || mapfile -t properties < <(ls fuzz/corpus)
 [ $# -eq 0 ] || properties=("$@")
 begin=$SECONDS
-(cd fuzz/properties && cargo +nightly fuzz build --fuzz-dir .. properties 2>&1) | sed -n '/^error/,$p'
+(cd fuzz/properties && "${build[@]}" --fuzz-dir .. properties 2>&1) | sed -n '/^error/,$p'
 echo "fuzz: built in $((SECONDS - begin)) s"
 program=$(ls -t "$CARGO_TARGET_DIR"/*/release/properties | head -n 1)
 corpus="$PWD/fuzz/corpus"

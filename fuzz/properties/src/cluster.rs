@@ -1,6 +1,10 @@
 //! What the servers read from clients.
 
-use trireme_model::protobuf;
+use serde_json::{Value, json};
+use trireme_model::kinds::{self, Kind, Kinds};
+use trireme_model::schema::{self, FieldValidation};
+use trireme_model::selector::{FieldSelector, LabelSelector};
+use trireme_model::{defaults, meta, patch, protobuf, strategy, validate};
 
 /// A body in Kubernetes' protobuf form is refused, or means the same after it was written again.
 pub fn protobuf(bytes: &[u8]) {
@@ -13,4 +17,73 @@ pub fn protobuf(bytes: &[u8]) {
     let object_again = protobuf::decode(&again).expect("what was written is read");
     let twice = protobuf::encode(&object_again).expect("and can be written");
     assert_eq!(twice, again);
+}
+
+fn kind_of(object: &Value) -> Option<Kind> {
+    let (version, name) = (meta::api_version(object), meta::kind(object));
+    Kinds::built_in().find_kind(version, name).cloned()
+}
+
+/// What a server would store; none where it refuses.
+fn created(kind: &Kind, mut object: Value) -> Option<Value> {
+    schema::check(kind, &mut object, FieldValidation::Warn).ok()?;
+    defaults::apply(kind, &mut object);
+    let now = "2026-01-02T03:04:05Z".parse().expect("a time");
+    strategy::prepare_create(kind, &mut object, "u", now);
+    validate::create(kind, &object).is_empty().then_some(object)
+}
+
+/// An object of any kind, in JSON or YAML, is refused, or has a form in protobuf that can be read, if it has one.
+pub fn objects(bytes: &[u8]) {
+    let Ok((object, _)) = schema::parse_json(bytes).or_else(|_| schema::parse_yaml(bytes)) else {
+        return;
+    };
+    let stored = kind_of(&object).and_then(|kind| created(&kind, object));
+    if let Some(message) = stored.and_then(|it| protobuf::encode(&it).ok()) {
+        protobuf::decode(&message).expect("what was written is read");
+    }
+}
+
+/// An object, and behind it a patch of any type. A merge changes nothing the second time.
+pub fn patches(bytes: &[u8]) {
+    let mut both = serde_json::Deserializer::from_slice(bytes).into_iter::<Value>();
+    let (Some(Ok(object)), Some(Ok(change))) = (both.next(), both.next()) else {
+        return;
+    };
+    let _ = patch::json(&object, &change);
+    if let Some(kind) = kind_of(&object) {
+        let _ = patch::strategic(&kind, &object, &change);
+    }
+    if let Ok(merged) = patch::merge(&object, &change) {
+        assert_eq!(patch::merge(&merged, &change).ok(), Some(merged));
+    }
+}
+
+/// A selector is refused, or can be asked.
+pub fn selectors(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    let pod = json!({"metadata": {"name": "a", "labels": {"app": "web", "n": "3"}}});
+    if let Ok(labels) = LabelSelector::parse(&text) {
+        assert!(labels.matches_object(&pod) || !labels.is_everything());
+    }
+    if let Ok(fields) = FieldSelector::parse(kinds::POD, &text) {
+        assert!(fields.matches(kinds::POD, &pod) || !fields.is_everything());
+    }
+}
+
+/// A rule in CEL is read, its types and its cost are judged, and it is tried on the default of its field.
+pub fn expressions(bytes: &[u8]) {
+    let text = json!({"type": "string", "maxLength": 64});
+    let spec = json!({"type": "object",
+        "properties": {"n": {"type": "integer"}, "text": text, "list": {"type": "array", "maxItems": 8, "items": text}},
+        "default": {"n": 3, "text": "10.0.0.1/8", "list": ["1Gi", "https://a/b?c=d", "1.2.3"]},
+        "x-kubernetes-validations": [{"rule": String::from_utf8_lossy(bytes)}]});
+    let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": "things.example.com"},
+        "spec": {"group": "example.com", "scope": "Cluster", "names": {"kind": "Thing", "plural": "things"},
+            "versions": [{"name": "v1", "served": true, "storage": true,
+                "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}}]}});
+    let taken = created(kinds::CUSTOM_RESOURCE_DEFINITION, definition).is_some();
+    assert!(taken || bytes != b"true");
+    assert!(!taken || bytes != b"false");
 }
