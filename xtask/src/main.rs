@@ -211,8 +211,8 @@ fn arrows(root: &Path, findings: &mut Vec<String>) -> Result<()> {
         else {
             continue;
         };
-        // Fuzz targets are workspaces of their own, beside what they feed.
-        if package == "xtask" || text.contains("cargo-fuzz = true") {
+        // A workspace of its own, as that of the fuzz targets, is no part of the map.
+        if package == "xtask" || text.contains("\n[workspace]\n") {
             continue;
         }
         let Some(own) = rank(package) else {
