@@ -1,8 +1,8 @@
 //! What it costs the servers that every workload gets a new certificate.
 //!
 //! Each workload has a service account and a token of its own, and the proxy's own client of configuration, which runs in
-//! this process and serves no traffic. Nobody tells it to renew: at half of its certificate's life it makes a key, connects
-//! anew and asks, as in a pod. All that the servers use until the last one has done so is counted, also what they would
+//! this process and serves no traffic. Nobody tells it to renew: at half of its certificate's life it makes a key and asks
+//! on its stream, as in a pod. All that the servers use until the last one has done so is counted, also what they would
 //! have used at rest.
 
 use std::net::Ipv4Addr;
