@@ -5,8 +5,6 @@ use std::ffi::{c_char, c_int};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mimalloc::MiMalloc;
-
 /// How often an agent gives back what only its start or a busy moment needed; it takes it a millisecond.
 const EVERY: Duration = Duration::from_secs(10);
 /// A server does so after its start, and then seldom: it needs most of its code again at once, and the store waits meanwhile.
@@ -25,8 +23,8 @@ pub async fn give_back() {
     }
 }
 
-/// A server makes and drops small objects all day: by mimalloc it binds a pod with a third less processor. All others have the C
-/// library's allocator, by which an agent's heap is smaller.
+/// A server makes and drops small objects all day: by the proxy's allocator it binds a pod with a third less processor. All others
+/// have the C library's allocator, by which an agent's heap is smaller.
 struct Allocator;
 
 #[global_allocator]
@@ -57,7 +55,7 @@ macro_rules! chosen {
     ($call:ident($($argument:expr),*)) => {
         if SERVES.load(Ordering::Relaxed) {
             // SAFETY: the caller keeps the same promises to us, and memory goes back to where it came from.
-            unsafe { MiMalloc.$call($($argument),*) }
+            unsafe { trireme_proxy::Allocator.$call($($argument),*) }
         } else {
             // SAFETY: as above.
             unsafe { System.$call($($argument),*) }

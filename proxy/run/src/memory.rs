@@ -18,7 +18,7 @@ const ALIGN: usize = 16;
 /// What a thread keeps of one size: half a MiB of all, at worst.
 const KEPT_BYTES: usize = 16 * 1024;
 
-/// The proxy's allocator.
+/// The proxy's allocator, and the servers'.
 pub struct Allocator;
 
 /// Blocks of one size; each begins with the address of the next.

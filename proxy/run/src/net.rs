@@ -1,6 +1,7 @@
 //! What the proxy asks of the network: listening, connecting, resolving. The real one is [`System`];
 //! the simulator brings its own, so nothing beyond this trait may touch a socket.
 
+use std::any::Any;
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -22,8 +23,8 @@ pub use resolve::Resolver;
 pub use system::System;
 
 /// A connection, whatever carries it.
-pub trait Io: AsyncRead + AsyncWrite + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
+pub trait Io: AsyncRead + AsyncWrite + Unpin + Any {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Any> Io for T {}
 
 /// An erased connection. The dynamic call costs nothing beside the system call it makes.
 pub type Stream = Box<dyn Io>;

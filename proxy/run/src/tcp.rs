@@ -46,29 +46,28 @@ impl Counter {
         }
         self.reported = (self.received, self.sent);
     }
+}
 
-    fn moved(&mut self) {
+impl tunnel::Count for Counter {
+    fn moved(&mut self, forth: u64, back: u64) {
+        if forth + back == 0 {
+            return;
+        }
+        if forth > 0 {
+            self.received += forth;
+            self.stats.add_many(TcpStat::ReceivedBytes, forth);
+            self.cluster.add_many(ClusterStat::SentBytes, forth);
+        }
+        if back > 0 {
+            self.sent += back;
+            self.stats.add_many(TcpStat::SentBytes, back);
+            self.cluster.add_many(ClusterStat::ReceivedBytes, back);
+        }
         let now = Instant::now();
         if now >= self.next_report {
             self.next_report = now + REPORT_INTERVAL;
             self.report(false);
         }
-    }
-}
-
-impl tunnel::Count for Counter {
-    fn forth(&mut self, bytes: u64) {
-        self.received += bytes;
-        self.stats.add_many(TcpStat::ReceivedBytes, bytes);
-        self.cluster.add_many(ClusterStat::SentBytes, bytes);
-        self.moved();
-    }
-
-    fn back(&mut self, bytes: u64) {
-        self.sent += bytes;
-        self.stats.add_many(TcpStat::SentBytes, bytes);
-        self.cluster.add_many(ClusterStat::ReceivedBytes, bytes);
-        self.moved();
     }
 }
 
@@ -361,10 +360,7 @@ async fn join(
     counter: &mut Counter,
 ) -> tunnel::Outcome {
     let (io, input, unsent) = transport.into_parts();
-    let early = input.len() as u64;
-    if early > 0 {
-        tunnel::Count::forth(counter, early);
-    }
+    tunnel::Count::moved(counter, input.len() as u64, 0);
     let first = Side { io, unsent };
     let second = Side {
         io: upstream,

@@ -1,6 +1,8 @@
 //! Two connections joined: what arrives on one leaves on the other. Nothing is buffered unless the receiving side is
 //! slower, and then one read at most.
 
+mod relay;
+
 use std::cell::RefCell;
 use std::io;
 use std::pin::Pin;
@@ -16,6 +18,9 @@ use crate::pace;
 
 /// One read takes at most this much, from a worker's buffer.
 const READ_BYTES: usize = 64 * 1024;
+
+/// A tunnel is busy after so many answers: lending its sockets and taking them back takes eight system calls.
+const BUSY_ANSWERS: u32 = 8;
 
 thread_local! {
     static SCRATCH: RefCell<Box<[u8]>> = RefCell::new(vec![0_u8; READ_BYTES].into_boxed_slice());
@@ -44,18 +49,15 @@ pub enum Outcome {
 
 /// Counts what moves.
 pub trait Count {
-    /// So many bytes went from the first side to the second.
-    fn forth(&mut self, bytes: u64);
-    /// So many bytes went from the second side to the first.
-    fn back(&mut self, bytes: u64);
+    /// So many bytes went from the first side to the second, and so many back.
+    fn moved(&mut self, forth: u64, back: u64);
 }
 
 /// Counts nothing.
 pub struct Uncounted;
 
 impl Count for Uncounted {
-    fn forth(&mut self, _bytes: u64) {}
-    fn back(&mut self, _bytes: u64) {}
+    fn moved(&mut self, _forth: u64, _back: u64) {}
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -151,13 +153,47 @@ pub async fn join(
     idle_timeout: Option<Duration>,
     count: &mut dyn Count,
 ) -> Outcome {
-    let (mut first, mut second) = (first, second);
+    let mut sides = [first, second];
+    let (mut moved, mut lends_from) = (Instant::now(), Instant::now());
+    loop {
+        if let Some(outcome) = carry(&mut sides, idle_timeout, moved, lends_from, count).await {
+            return outcome;
+        }
+        // What makes the relay stop may come again at once.
+        lends_from = Instant::now() + relay::LOOK;
+        (sides, moved) = match Box::pin(relay::lend(sides, count)).await {
+            Ok(returned) => returned,
+            Err(outcome) => return outcome,
+        };
+    }
+}
+
+/// Moves bytes until the tunnel ends, or, from `lends_from` on, until the relay would do better. Something `moved` last then.
+async fn carry(
+    [first, second]: &mut [Side; 2],
+    idle_timeout: Option<Duration>,
+    mut moved: Instant,
+    lends_from: Instant,
+    count: &mut dyn Count,
+) -> Option<Outcome> {
     let (mut forth, mut back) = (Flow::Open, Flow::Open);
     let mut deadline = Deadline::new();
-    deadline.set(idle_timeout.map(|timeout| Instant::now() + timeout));
+    deadline.set(idle_timeout.map(|timeout| moved + timeout));
     // When the first side spoke last, until the second does.
     let mut asked: Option<Instant> = None;
+    // The relay notices silence after two looks.
+    let patient = idle_timeout.is_none_or(|timeout| timeout >= 2 * relay::LOOK);
+    let mut answers = 0;
     std::future::poll_fn(|context| {
+        // Here, not after a message: that one has left the outbox by now.
+        if answers >= BUSY_ANSWERS
+            && (forth, back) == (Flow::Open, Flow::Open)
+            && relay::takes(first)
+            && relay::takes(second)
+            && moved.elapsed() < relay::LOOK
+        {
+            return Poll::Ready(None);
+        }
         let (mut sent, mut received) = (0, 0);
         let going = poll_flow(
             context,
@@ -175,37 +211,41 @@ pub async fn join(
             &mut first.unsent,
             &mut received,
         );
-        if sent > 0 {
-            count.forth(sent);
-        }
-        if received > 0 {
-            count.back(received);
-        }
+        count.moved(sent, received);
         match (going, coming) {
             (Poll::Ready(Err(Fault::Reading(kind))), _)
             | (_, Poll::Ready(Err(Fault::Writing(kind)))) => {
-                return Poll::Ready(Outcome::FirstFailed(kind));
+                return Poll::Ready(Some(Outcome::FirstFailed(kind)));
             }
             (Poll::Ready(Err(Fault::Writing(kind))), _)
             | (_, Poll::Ready(Err(Fault::Reading(kind)))) => {
-                return Poll::Ready(Outcome::SecondFailed(kind));
+                return Poll::Ready(Some(Outcome::SecondFailed(kind)));
             }
-            (Poll::Ready(Ok(())), Poll::Ready(Ok(()))) => return Poll::Ready(Outcome::Finished),
+            (Poll::Ready(Ok(())), Poll::Ready(Ok(()))) => {
+                return Poll::Ready(Some(Outcome::Finished));
+            }
             _ => {}
         }
         if sent + received > 0 {
             let now = Instant::now();
+            moved = now;
             deadline.set(idle_timeout.map(|timeout| now + timeout));
             if received > 0
                 && let Some(asked) = asked.take()
             {
                 pace::answered(now - asked);
+                let busy = patient && now >= lends_from && pace::is_loaded();
+                answers = if busy {
+                    BUSY_ANSWERS.min(answers + 1)
+                } else {
+                    0
+                };
             }
             if sent > 0 {
                 asked = Some(now);
             }
         }
-        deadline.poll(context).map(|()| Outcome::Idle)
+        deadline.poll(context).map(|()| Some(Outcome::Idle))
     })
     .await
 }

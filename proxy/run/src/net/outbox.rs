@@ -5,7 +5,7 @@
 
 use std::cell::RefCell;
 use std::io;
-use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd, RawFd};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
@@ -74,6 +74,11 @@ impl Unsent {
         Ok(())
     }
 
+    fn copy_of_socket(&self) -> io::Result<OwnedFd> {
+        // SAFETY: it is asked for only while there are bytes, so the socket is open.
+        unsafe { BorrowedFd::borrow_raw(self.socket) }.try_clone_to_owned()
+    }
+
     /// Gives up what waits, and the connection with it: its peer must not wait for the rest.
     fn fail(&mut self, error: &io::Error) {
         // SAFETY: a plain call, made only while there are bytes, so that the socket is ours.
@@ -85,9 +90,7 @@ impl Unsent {
 /// Sends a message whose socket is full, whether or not its owner looks at that again.
 fn send_later(message: &Message) -> io::Result<()> {
     let mut unsent = message.borrow_mut();
-    // SAFETY: there are bytes, so the socket is open.
-    let socket = unsafe { BorrowedFd::borrow_raw(unsent.socket) }.try_clone_to_owned()?;
-    let socket = TcpStream::from_std(socket.into())?;
+    let socket = TcpStream::from_std(unsent.copy_of_socket()?.into())?;
     let (message, alone) = (message.clone(), unsent.left_behind.is_some());
     let task = tokio::task::spawn_local(async move {
         let sending = socket.async_io(Interest::WRITABLE, || message.borrow_mut().send());
@@ -118,9 +121,13 @@ pub async fn run() {
 
 /// A connection whose small messages may wait in the outbox. Flushing does not hurry them; ending it does.
 pub struct Socket {
+    /// Dropped first, while the socket is open.
+    unsent: Owned,
     stream: TcpStream,
-    unsent: Message,
 }
+
+/// A message as long as its socket has an owner.
+struct Owned(Message);
 
 impl Socket {
     pub fn new(stream: TcpStream) -> Self {
@@ -133,13 +140,25 @@ impl Socket {
         };
         Self {
             stream,
-            unsent: Rc::new(RefCell::new(unsent)),
+            unsent: Owned(Rc::new(RefCell::new(unsent))),
         }
+    }
+
+    /// Nothing waits, and nothing was lost.
+    pub fn has_sent_all(&self) -> bool {
+        let unsent = self.unsent.0.borrow();
+        unsent.bytes.is_empty() && unsent.failed.is_none()
+    }
+
+    /// Takes it from the runtime.
+    pub fn into_std(self) -> io::Result<std::net::TcpStream> {
+        drop(self.unsent);
+        self.stream.into_std()
     }
 
     /// Ready when nothing waits.
     fn poll_sent(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut unsent = self.unsent.borrow_mut();
+        let mut unsent = self.unsent.0.borrow_mut();
         while !unsent.bytes.is_empty() {
             ready!(self.stream.poll_write_ready(context))?;
             let _ = self.stream.try_io(Interest::WRITABLE, || unsent.send());
@@ -151,8 +170,8 @@ impl Socket {
     fn post(&self, bytes: &[u8]) -> bool {
         OUTBOX.with_borrow_mut(|outbox| {
             if outbox.sender.is_some() {
-                self.unsent.borrow_mut().bytes = bytes.to_vec();
-                outbox.add(&self.unsent);
+                self.unsent.0.borrow_mut().bytes = bytes.to_vec();
+                outbox.add(&self.unsent.0);
             }
             outbox.sender.is_some()
         })
@@ -192,19 +211,19 @@ impl AsyncWrite for Socket {
     }
 }
 
-impl Drop for Socket {
+impl Drop for Owned {
     fn drop(&mut self) {
-        let mut unsent = self.unsent.borrow_mut();
+        let mut unsent = self.0.borrow_mut();
         if let Some(waiting) = unsent.waiting.take() {
             waiting.abort();
         }
         if unsent.send().is_ok() {
             return;
         }
-        match self.stream.as_fd().try_clone_to_owned() {
+        match unsent.copy_of_socket() {
             Ok(socket) => {
                 (unsent.socket, unsent.left_behind) = (socket.as_raw_fd(), Some(socket));
-                let _ = OUTBOX.try_with(|outbox| outbox.borrow_mut().add(&self.unsent));
+                let _ = OUTBOX.try_with(|outbox| outbox.borrow_mut().add(&self.0));
             }
             Err(error) => unsent.fail(&error),
         }
@@ -244,12 +263,12 @@ mod tests {
     /// Writes until a message finds no room; returns all that was taken.
     async fn fill(socket: &mut Socket) -> Vec<u8> {
         let mut taken = Vec::new();
-        while socket.unsent.borrow().bytes.is_empty() {
+        while socket.unsent.0.borrow().bytes.is_empty() {
             let message = [(taken.len() % 251) as u8; 1500];
             socket.write_all(&message).await.unwrap();
             taken.extend(message);
             assert!(
-                !socket.unsent.borrow().bytes.is_empty(),
+                !socket.unsent.0.borrow().bytes.is_empty(),
                 "it waits in the outbox"
             );
             tokio::task::yield_now().await;
@@ -294,7 +313,7 @@ mod tests {
         connected(async |mut ours, other| {
             fill(&mut ours).await;
             drop(other);
-            while !ours.unsent.borrow().bytes.is_empty() {
+            while !ours.unsent.0.borrow().bytes.is_empty() {
                 tokio::task::yield_now().await;
             }
             assert!(matches!(ours.write(b"next").now_or_never(), Some(Err(_))));

@@ -1,0 +1,302 @@
+//! The small messages of a loaded worker's tunnels, passed on by one task for all.
+//!
+//! Waking a tunnel's own task for a message adds a tenth to what the kernel takes to move it. So a busy tunnel between two plain
+//! sockets lends them to the relay, which reads all that have something, and then writes. It knows nothing else: at an end, a
+//! full socket or a large message it stops, and the tunnel goes on by itself.
+
+use std::any::Any;
+use std::cell::RefCell;
+use std::io::{self, Read as _};
+use std::net::TcpStream;
+use std::ops::Range;
+use std::os::fd::AsRawFd as _;
+use std::rc::{Rc, Weak};
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use mio::unix::SourceFd;
+use mio::{Events, Registry, Token};
+use slab::Slab;
+use socket2::SockRef;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, timeout};
+
+use super::{Count, Outcome, SCRATCH, Side};
+use crate::net::outbox::Socket;
+use crate::pace;
+
+/// A tunnel counts what has moved so often, and takes its sockets back if that was nothing.
+pub const LOOK: Duration = Duration::from_secs(1);
+/// A read of so much may have left more behind.
+const LARGE_BYTES: usize = 16 * 1024;
+/// Sockets that are served before the worker's other tasks have their turn.
+const TURN: usize = 128;
+
+/// A tunnel's two sockets. All that comes in twos is by socket.
+struct Pair {
+    sockets: [TcpStream; 2],
+    /// Read from it, and not counted yet.
+    read: [u64; 2],
+    /// What it had no room for.
+    unsent: [Vec<u8>; 2],
+    /// When the first side spoke last, until the second does.
+    asked: Option<Instant>,
+    moved: Instant,
+    /// The relay reads no more.
+    stopped: bool,
+    failed: Option<Outcome>,
+    tunnel: Waker,
+}
+
+impl Pair {
+    fn stop(&mut self) {
+        self.stopped = true;
+        self.tunnel.wake_by_ref();
+    }
+
+    /// The kernel tells an error once.
+    fn fail(&mut self, side: usize, error: &io::Error) {
+        self.failed.get_or_insert(failure(side, error));
+        self.stop();
+    }
+
+    fn read(&mut self, from: usize, room: &mut [u8], now: Instant) -> usize {
+        let read = match self.sockets[from].read(room) {
+            Ok(read) => read,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return 0,
+            Err(error) => {
+                self.fail(from, &error);
+                return 0;
+            }
+        };
+        if read == 0 || read == room.len() {
+            self.stop();
+        }
+        self.read[from] += read as u64;
+        self.moved = now;
+        if from == 0 {
+            self.asked = Some(now);
+        } else if let Some(asked) = self.asked.take() {
+            pace::answered(now - asked);
+        }
+        read
+    }
+
+    fn write(&mut self, to: usize, message: &[u8]) {
+        let socket = SockRef::from(&self.sockets[to]);
+        let sent = match socket.send_with_flags(message, libc::MSG_NOSIGNAL) {
+            Ok(sent) => sent,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
+            Err(error) => return self.fail(to, &error),
+        };
+        if sent < message.len() {
+            self.unsent[to] = message[sent..].to_vec();
+            self.stop();
+        }
+    }
+}
+
+fn failure(side: usize, error: &io::Error) -> Outcome {
+    match side {
+        0 => Outcome::FirstFailed(error.kind()),
+        _ => Outcome::SecondFailed(error.kind()),
+    }
+}
+
+type Pairs = Rc<RefCell<Slab<Pair>>>;
+
+/// A socket's token is twice its pair's key, and its side.
+fn place(token: Token) -> (usize, usize) {
+    (token.0 / 2, token.0 % 2)
+}
+
+/// Passes on one message of each socket that has news.
+fn pass(events: &Events, pairs: &mut Slab<Pair>, room: &mut [u8]) {
+    let mut messages: Vec<(Token, Range<usize>)> = Vec::with_capacity(TURN);
+    let (mut events, now) = (events.iter().peekable(), Instant::now());
+    while events.peek().is_some() {
+        let mut used = 0;
+        while let Some(event) = events.next_if(|_| used + LARGE_BYTES <= room.len()) {
+            let (key, from) = place(event.token());
+            let pair = &mut pairs[key];
+            if pair.stopped || event.is_read_closed() || event.is_error() {
+                pair.stop();
+                continue;
+            }
+            let read = pair.read(from, &mut room[used..used + LARGE_BYTES], now);
+            if read > 0 {
+                messages.push((event.token(), used..used + read));
+                used += read;
+            }
+        }
+        for (token, message) in messages.drain(..) {
+            let (key, from) = place(token);
+            pairs[key].write(1 - from, &room[message]);
+        }
+    }
+}
+
+async fn run(mut poll: AsyncFd<mio::Poll>, pairs: Pairs) {
+    let mut events = Events::with_capacity(TURN);
+    while let Ok(mut ready) = poll.readable_mut().await {
+        // A look that does not wait is not interrupted, and fails for nothing else.
+        let _ = ready
+            .get_inner_mut()
+            .poll(&mut events, Some(Duration::ZERO));
+        SCRATCH.with_borrow_mut(|room| pass(&events, &mut pairs.borrow_mut(), room));
+        match events.iter().count() {
+            TURN => tokio::task::yield_now().await,
+            _ => ready.clear_ready(),
+        }
+    }
+}
+
+/// A worker has one as long as a tunnel uses it.
+struct Relay {
+    registry: Registry,
+    pairs: Pairs,
+    task: AbortHandle,
+}
+
+thread_local! {
+    static RELAY: RefCell<Weak<Relay>> = RefCell::default();
+}
+
+impl Relay {
+    fn of_this_worker() -> io::Result<Rc<Relay>> {
+        if let Some(relay) = RELAY.with_borrow(Weak::upgrade) {
+            return Ok(relay);
+        }
+        let (poll, pairs) = (mio::Poll::new()?, Pairs::default());
+        let registry = poll.registry().try_clone()?;
+        // SAFETY: it owns its descriptor, and keeps it until it is dropped.
+        let poll = unsafe { AsyncFd::register_with_interest(poll, Interest::READABLE) }?;
+        let relay = Rc::new(Relay {
+            registry,
+            task: tokio::task::spawn_local(run(poll, pairs.clone())).abort_handle(),
+            pairs,
+        });
+        RELAY.set(Rc::downgrade(&relay));
+        Ok(relay)
+    }
+}
+
+impl Drop for Relay {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// A pair while the relay has it. Dropped, it closes the sockets.
+struct Loan<'a> {
+    relay: Rc<Relay>,
+    key: usize,
+    count: &'a mut dyn Count,
+}
+
+impl<'a> Loan<'a> {
+    fn new(relay: Rc<Relay>, sockets: [TcpStream; 2], count: &'a mut dyn Count) -> Self {
+        let key = relay.pairs.borrow().vacant_key();
+        let watched = sockets
+            .iter()
+            .zip(2 * key..)
+            .try_for_each(|(socket, token)| {
+                let socket = &mut SourceFd(&socket.as_raw_fd());
+                (relay.registry).register(socket, Token(token), mio::Interest::READABLE)
+            });
+        relay.pairs.borrow_mut().insert(Pair {
+            sockets,
+            read: [0; 2],
+            unsent: Default::default(),
+            asked: None,
+            moved: Instant::now(),
+            stopped: watched.is_err(),
+            failed: None,
+            tunnel: Waker::noop().clone(),
+        });
+        Loan { relay, key, count }
+    }
+
+    async fn stopped(&self) {
+        std::future::poll_fn(|context| {
+            let pair = &mut self.relay.pairs.borrow_mut()[self.key];
+            pair.tunnel.clone_from(context.waker());
+            match pair.stopped {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
+            }
+        })
+        .await;
+    }
+
+    /// Counts what has moved since the last time. False if that is nothing.
+    fn count(&mut self) -> bool {
+        let [forth, back] = std::mem::take(&mut self.relay.pairs.borrow_mut()[self.key].read);
+        self.count.moved(forth, back);
+        forth + back > 0
+    }
+
+    /// Nothing after the first time.
+    fn end(&mut self) -> Option<Pair> {
+        let pair = self.relay.pairs.borrow_mut().try_remove(self.key)?;
+        self.count.moved(pair.read[0], pair.read[1]);
+        for socket in &pair.sockets {
+            // It fails for one that was never watched.
+            let _ = (self.relay.registry).deregister(&mut SourceFd(&socket.as_raw_fd()));
+        }
+        Some(pair)
+    }
+}
+
+impl Drop for Loan<'_> {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+/// Whether the relay can have this side: a socket with nothing around it, and nothing that waits to be sent.
+pub fn takes(side: &Side) -> bool {
+    let socket = (&*side.io as &dyn Any).downcast_ref::<Socket>();
+    side.unsent.is_empty() && socket.is_some_and(Socket::has_sent_all)
+}
+
+fn unwrapped(side: Side) -> io::Result<TcpStream> {
+    let socket = (side.io as Box<dyn Any>).downcast::<Socket>();
+    socket.map_err(|_| io::ErrorKind::Unsupported)?.into_std()
+}
+
+fn wrapped(socket: TcpStream, unsent: Vec<u8>) -> io::Result<Side> {
+    let io = Box::new(Socket::new(socket.try_into()?));
+    Ok(Side { io, unsent })
+}
+
+fn both<T>([first, second]: [io::Result<T>; 2]) -> Result<[T; 2], Outcome> {
+    Ok([
+        first.map_err(|error| failure(0, &error))?,
+        second.map_err(|error| failure(1, &error))?,
+    ])
+}
+
+/// Lends sides that the relay [`takes`]. They come back with the time when something moved last.
+pub async fn lend(
+    sides: [Side; 2],
+    count: &mut dyn Count,
+) -> Result<([Side; 2], Instant), Outcome> {
+    let Ok(relay) = Relay::of_this_worker() else {
+        return Ok((sides, Instant::now()));
+    };
+    let mut loan = Loan::new(relay, both(sides.map(unwrapped))?, count);
+    while timeout(LOOK, loan.stopped()).await.is_err() && loan.count() && pace::is_loaded() {}
+    let pair = loan.end().ok_or(Outcome::Finished)?;
+    if let Some(failure) = pair.failed {
+        return Err(failure);
+    }
+    let ([first, second], [for_first, for_second]) = (pair.sockets, pair.unsent);
+    let sides = both([wrapped(first, for_first), wrapped(second, for_second)])?;
+    Ok((sides, pair.moved))
+}
+
+#[cfg(test)]
+mod tests;

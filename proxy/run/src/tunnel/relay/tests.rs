@@ -1,0 +1,207 @@
+use std::cell::Cell;
+
+use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::{Builder, LocalOptions};
+use tokio::task::{JoinHandle, spawn_local};
+
+use super::*;
+use crate::net::outbox;
+use crate::tunnel::join;
+
+#[derive(Clone, Default)]
+struct Counted(Rc<Cell<(u64, u64)>>);
+
+impl Count for Counted {
+    fn moved(&mut self, forth: u64, back: u64) {
+        self.0.update(|(a, b)| (a + forth, b + back));
+    }
+}
+
+/// A tunnel, and those at its two ends.
+struct Joined {
+    client: TcpStream,
+    server: TcpStream,
+    counted: Counted,
+    tunnel: JoinHandle<Outcome>,
+}
+
+fn on_a_loaded_worker(test: impl Future<Output = ()>) {
+    let mut runtime = Builder::new_current_thread();
+    let runtime = runtime.enable_all().build_local(LocalOptions::default());
+    runtime.unwrap().block_on(async {
+        spawn_local(outbox::run());
+        pace::load();
+        timeout(Duration::from_secs(60), test).await.unwrap();
+    });
+}
+
+async fn side() -> (Side, TcpStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let ours = TcpStream::connect(listener.local_addr().unwrap());
+    let (ours, (other, _)) = (ours.await.unwrap(), listener.accept().await.unwrap());
+    SockRef::from(&ours).set_send_buffer_size(8192).unwrap();
+    for socket in [&ours, &other] {
+        socket.set_nodelay(true).unwrap();
+    }
+    let (io, unsent) = (Box::new(Socket::new(ours)), Vec::new());
+    (Side { io, unsent }, other)
+}
+
+fn lent() -> usize {
+    let relay = RELAY.with_borrow(Weak::upgrade);
+    relay.map_or(0, |relay| relay.pairs.borrow().len())
+}
+
+impl Joined {
+    /// One that the relay has.
+    async fn lent(idle_timeout: Option<Duration>) -> Joined {
+        let ((first, client), (second, server)) = (side().await, side().await);
+        let counted = Counted::default();
+        let mut count = counted.clone();
+        let tunnel = async move { join(first, second, idle_timeout, &mut count).await };
+        let mut joined = Joined {
+            client,
+            server,
+            counted,
+            tunnel: spawn_local(tunnel),
+        };
+        let before = lent();
+        while lent() <= before {
+            joined.exchange().await;
+        }
+        joined
+    }
+
+    async fn exchange(&mut self) {
+        self.client.write_u8(1).await.unwrap();
+        assert_eq!(self.server.read_u8().await.unwrap(), 1);
+        self.server.write_u16(2).await.unwrap();
+        assert_eq!(self.client.read_u16().await.unwrap(), 2);
+    }
+
+    /// Bytes that were read from each end, counted or not.
+    fn read(&self) -> (u64, u64) {
+        let relay = RELAY.with_borrow(Weak::upgrade).unwrap();
+        let ((forth, back), pair) = (self.counted.0.get(), &relay.pairs.borrow()[0]);
+        (forth + pair.read[0], back + pair.read[1])
+    }
+}
+
+/// Writes in pieces of up to `most` bytes and ends, while the other end reads, from the start or only when nothing fits any more.
+async fn carry(
+    mut from: impl tokio::io::AsyncWrite + Unpin,
+    mut to: impl tokio::io::AsyncRead + Unpin,
+    seed: u64,
+) -> u64 {
+    let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(seed);
+    let most = [100, 3000, LARGE_BYTES + 1, 100_000][rng.random_range(0..4)];
+    let mut bytes = vec![0; most * rng.random_range(0..100)];
+    rng.fill_bytes(&mut bytes);
+    let (late, mut arrived) = (rng.random_range(0..200), Vec::new());
+    let writing = async {
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            let piece = rest.split_off(..rng.random_range(1..=most).min(rest.len()));
+            from.write_all(piece.unwrap()).await.unwrap();
+            tokio::task::yield_now().await;
+        }
+        from.shutdown().await.unwrap();
+    };
+    let reading = async {
+        for _ in 0..late {
+            tokio::task::yield_now().await;
+        }
+        to.read_to_end(&mut arrived).await.unwrap();
+    };
+    tokio::join!(writing, reading);
+    assert!(arrived == bytes, "seed {seed}");
+    bytes.len() as u64
+}
+
+#[test]
+fn every_byte_arrives_in_order_and_is_counted_whatever_ends_the_loan() {
+    on_a_loaded_worker(async {
+        for seed in 0..200 {
+            let mut joined = Joined::lent(None).await;
+            let before = joined.read();
+            let (client, server) = (joined.client.split(), joined.server.split());
+            let (forth, back) = tokio::join!(
+                carry(client.1, server.0, 2 * seed),
+                carry(server.1, client.0, 2 * seed + 1)
+            );
+            assert_eq!(joined.tunnel.await.unwrap(), Outcome::Finished);
+            assert_eq!(joined.counted.0.get(), (before.0 + forth, before.1 + back));
+            assert_eq!(lent(), 0);
+        }
+    });
+}
+
+#[test]
+fn more_than_a_turn_of_sockets_and_a_buffer_of_bytes_come_at_once() {
+    on_a_loaded_worker(async {
+        let mut all = Vec::new();
+        for _ in 0..TURN / 2 + 5 {
+            all.push(Joined::lent(None).await);
+        }
+        for (joined, number) in all.iter().zip(0..) {
+            assert_eq!(joined.client.try_write(&[number; 3000]).unwrap(), 3000);
+            assert_eq!(joined.server.try_write(&[!number; 3000]).unwrap(), 3000);
+        }
+        for (joined, number) in all.iter_mut().zip(0..) {
+            for (end, wanted) in [(&mut joined.server, number), (&mut joined.client, !number)] {
+                let mut arrived = [0_u8; 3000];
+                end.read_exact(&mut arrived).await.unwrap();
+                assert!(arrived == [wanted; 3000], "{number}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_reset_is_told_of_its_side() {
+    on_a_loaded_worker(async {
+        let reset = io::ErrorKind::ConnectionReset;
+        for wanted in [Outcome::FirstFailed(reset), Outcome::SecondFailed(reset)] {
+            let joined = Joined::lent(None).await;
+            let (gone, _stays) = match wanted {
+                Outcome::FirstFailed(_) => (joined.client, joined.server),
+                _ => (joined.server, joined.client),
+            };
+            let at_once = Some(Duration::ZERO);
+            SockRef::from(&gone).set_linger(at_once).unwrap();
+            drop(gone);
+            assert_eq!(joined.tunnel.await.unwrap(), wanted);
+        }
+    });
+}
+
+#[test]
+fn a_tunnel_that_is_dropped_closes_and_has_counted() {
+    on_a_loaded_worker(async {
+        let mut joined = Joined::lent(None).await;
+        joined.exchange().await;
+        let read = joined.read();
+        assert_ne!(joined.counted.0.get(), read);
+        joined.tunnel.abort();
+        assert_eq!(joined.client.read(&mut [0]).await.unwrap(), 0);
+        assert_eq!(joined.server.read(&mut [0]).await.unwrap(), 0);
+        assert_eq!(joined.counted.0.get(), read);
+        assert!(RELAY.with_borrow(Weak::upgrade).is_none());
+    });
+}
+
+#[test]
+fn silence_is_timed_from_the_last_message() {
+    on_a_loaded_worker(async {
+        let idle = 3 * LOOK;
+        let mut joined = Joined::lent(Some(idle)).await;
+        let before = Instant::now();
+        joined.exchange().await;
+        let after = Instant::now();
+        tokio::time::pause();
+        assert_eq!(joined.tunnel.await.unwrap(), Outcome::Idle);
+        assert!(before.elapsed() >= idle && after.elapsed() < idle + LOOK / 2);
+    });
+}
