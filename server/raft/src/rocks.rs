@@ -27,7 +27,7 @@ use crate::whole::{Reach, examine};
 use checkpoint::RocksCheckpoint;
 use label::{Closed, DAMAGED, Label};
 use lock::Lock;
-use options::{family_options, level_options, options, write_buffer_bytes};
+use options::{count_nothing, family_options, level_options, options, write_buffer_bytes};
 use threads::{Worker, Writer};
 use way_back::WayBack;
 
@@ -394,6 +394,7 @@ impl Inner {
     }
 
     pub(crate) fn write(&self, writes: Vec<Write>) -> io::Result<()> {
+        count_nothing();
         let batch = self.batch(writes)?;
         let written = {
             let closed = self.closed.read().unwrap_or_else(|p| p.into_inner());
@@ -572,6 +573,7 @@ impl Engine for RocksEngine {
     }
 
     fn with_state(&self, read: &mut dyn FnMut(&dyn View)) {
+        count_nothing();
         match self.inner.family(Column::State) {
             Ok(family) => {
                 let database = &self.inner.database;

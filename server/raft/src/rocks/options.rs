@@ -1,6 +1,6 @@
 //! How RocksDB is set, and why.
 
-use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, Options};
+use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode, LogLevel, Options};
 
 use crate::engine::Column;
 
@@ -12,6 +12,9 @@ const MOST_WRITE_BUFFER_BYTES: usize = 5 << 20;
 const WRITE_BUFFERS: i32 = 4;
 /// Of all families together; more than this is flushed.
 const ALL_WRITE_BUFFERS_BYTES: usize = 16 << 20;
+/// The state is compacted after so many flushes. Each is small and has keys from everywhere, so that the whole next level is
+/// written again, up to 64 MiB. With more of them, every read has more files to ask.
+const STATE_FLUSHES: i32 = 8;
 /// Hot blocks; the operating system's page cache holds the rest.
 const BLOCK_CACHE_BYTES: usize = 16 << 20;
 /// Several objects, which are much alike and compress together.
@@ -43,6 +46,11 @@ pub(super) fn options() -> Options {
     options
 }
 
+/// RocksDB counts every comparison of keys for the thread that calls it, unless that thread says this. Nobody reads those numbers.
+pub(super) fn count_nothing() {
+    rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
+}
+
 /// A flush slows its member down. All write the same, so with buffers of one size all would flush at the same moments, and no
 /// majority would be quick then: with 64 clients, the slowest hundredth of the puts took a half longer. Consecutive ids are
 /// spread evenly, by the golden ratio.
@@ -69,16 +77,14 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     }
     // An open file has its index and its filter in memory, a hundredth of its size: each key that is looked for asks several.
     table.set_block_size(BLOCK_BYTES);
-    match column {
+    // The log is compressed like the state: RocksDB writes each of its files again when it has reached the last level, and
+    // after a purge.
+    if column == Column::State {
+        options.set_level_zero_file_num_compaction_trigger(STATE_FLUSHES);
         // New keys are the common case: most of what is looked for is not there.
-        Column::State => {
-            options.set_memtable_prefix_bloom_ratio(0.05);
-            options.set_memtable_whole_key_filtering(true);
-            table.set_bloom_filter(10.0, false);
-        }
-        // Read in order, if at all, and soon purged.
-        Column::Log => options.set_compression_type(DBCompressionType::None),
-        Column::Meta => {}
+        options.set_memtable_prefix_bloom_ratio(0.05);
+        options.set_memtable_whole_key_filtering(true);
+        table.set_bloom_filter(10.0, false);
     }
     options.set_block_based_table_factory(&table);
     options
