@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use rustls_pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::net::TcpStream;
 
 use crate::member::Member;
@@ -20,6 +20,11 @@ pub type Dialing = Pin<Box<dyn Future<Output = io::Result<Box<dyn PeerStream>>> 
 pub trait Dial: Send + Sync + 'static {
     /// Connects to the server's peer address. Runs in a task of its own, with a deadline.
     fn dial(&self, id: u64, member: &Member) -> Dialing;
+}
+
+/// For TLS to read from, which asks for 4 KiB at a time: the entries of a round are ten times that.
+pub(crate) fn buffered(tcp: TcpStream) -> BufReader<TcpStream> {
+    BufReader::with_capacity(64 << 10, tcp)
 }
 
 /// TCP and mutual TLS.
@@ -54,7 +59,7 @@ impl Dial for TlsDial {
             };
             let tcp = TcpStream::connect(&address).await?;
             tcp.set_nodelay(true)?;
-            let stream = connector.connect(name, tcp).await?;
+            let stream = connector.connect(name, buffered(tcp)).await?;
             Ok(Box::new(stream) as Box<dyn PeerStream>)
         })
     }

@@ -13,11 +13,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Response, Status};
 use trireme_proto::raft::{Payload, Payloads};
 
-use crate::intake::{CROWD, GATHER};
+use crate::gather::Gathering;
 use crate::link::Link;
 
-/// Proposals that wait to be sent; more wait in their callers.
-const MAX_WAITING: usize = 4096;
 /// In one call. Each answer may hold an object that was replaced, and so many of the largest fit into a message.
 const CALL_PROPOSALS: usize = 32;
 /// No further proposal joins a call that has so many bytes.
@@ -38,13 +36,13 @@ pub struct Forwarding {
 
 /// The other end, for the task that sends them.
 pub struct Forwarded {
-    queue: mpsc::Receiver<Waiting>,
+    rounds: Gathering<Waiting>,
 }
 
 impl Forwarding {
     pub fn new() -> (Forwarding, Forwarded) {
-        let (sender, receiver) = mpsc::channel(MAX_WAITING);
-        (Forwarding { queue: sender }, Forwarded { queue: receiver })
+        let (queue, rounds) = Gathering::new();
+        (Forwarding { queue }, Forwarded { rounds })
     }
 
     /// The leader's answer to one proposal.
@@ -69,49 +67,37 @@ impl Forwarded {
         // Each ends with the number of its proposals.
         let mut calls: JoinSet<usize> = JoinSet::new();
         let mut under_way = 0;
-        let mut left_over = None;
         loop {
-            let first = match left_over.take() {
-                Some(first) => first,
-                None => match stop.run_until_cancelled(self.queue.recv()).await.flatten() {
-                    Some(first) => first,
-                    None => break,
-                },
-            };
-            while let Some(ended) = calls.try_join_next() {
-                under_way -= ended.unwrap_or(0);
-            }
-            if under_way >= CROWD
-                && self.queue.len() < CALL_PROPOSALS
-                && first.message.data.len() < CALL_BYTES
-                && let Ok(Some(ended)) = tokio::time::timeout(GATHER, calls.join_next()).await
-            {
-                under_way -= ended.unwrap_or(0);
-            }
-            // Whoever else is ready hands in his, too.
-            tokio::task::yield_now().await;
-            let leader = first.leader.clone();
-            let mut bytes = first.message.data.len();
-            let mut together = vec![first];
-            while together.len() < CALL_PROPOSALS
-                && bytes < CALL_BYTES
-                && let Ok(next) = self.queue.try_recv()
-            {
-                if !Arc::ptr_eq(&next.leader, &leader) {
-                    left_over = Some(next);
-                    break;
+            let round = self.rounds.next(|| {
+                while let Some(ended) = calls.try_join_next() {
+                    under_way -= ended.unwrap_or(0);
                 }
-                bytes += next.message.data.len();
-                together.push(next);
-            }
-            let count = together.len();
-            under_way += count;
-            calls.spawn(async move {
-                tokio::time::timeout(limit, call(&leader, together))
-                    .await
-                    .ok();
-                count
+                under_way
             });
+            let Some(Some(round)) = stop.run_until_cancelled(round).await else {
+                break;
+            };
+            let mut rest = round.into_iter().peekable();
+            while let Some(first) = rest.next() {
+                let leader = first.leader.clone();
+                let mut bytes = first.message.data.len();
+                let mut together = vec![first];
+                while together.len() < CALL_PROPOSALS
+                    && bytes < CALL_BYTES
+                    && let Some(next) = rest.next_if(|next| Arc::ptr_eq(&next.leader, &leader))
+                {
+                    bytes += next.message.data.len();
+                    together.push(next);
+                }
+                let count = together.len();
+                under_way += count;
+                calls.spawn(async move {
+                    tokio::time::timeout(limit, call(&leader, together))
+                        .await
+                        .ok();
+                    count
+                });
+            }
         }
         calls.shutdown().await;
     }

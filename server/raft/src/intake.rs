@@ -1,12 +1,7 @@
 //! Proposals on their way into Raft, several at a time.
 //!
-//! A task that wakes another hands it its thread at once. Were every proposal given to openraft by
-//! its own task, openraft would run after each of them, and write, send and sync it by itself,
-//! however many others are ready. So one task takes them in: it lets everybody else run first, and
-//! then gives openraft all that have come, which it merges. In a crowd it also lets those before them be
-//! committed first: a round costs every member a sync and two messages, however few entries it has.
-
-use std::time::Duration;
+//! Were every proposal given to openraft by its own task, openraft would run after each of them, and write, send and sync it
+//! by itself, however many others are ready. So one task takes them in by [rounds](crate::gather), and openraft merges each.
 
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
@@ -18,16 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::applied::Progress;
 use crate::entry::{Proposal, Types};
+use crate::gather::Gathering;
 use crate::machine::Machine;
-
-/// Proposals that wait to be taken in; more wait in their callers. As many as openraft merges.
-const MAX_WAITING: usize = 4096;
-/// With so many proposals under way, the next ones gather until those are answered: more are sure to come.
-pub const CROWD: usize = 4;
-/// They gather no longer than this: a slow disk or a dead server must not keep them from being sent.
-pub const GATHER: Duration = Duration::from_millis(4);
-/// So many are worth a round of their own.
-const ROUND: usize = 32;
 
 /// Tells the outcome; broken when Raft has stopped.
 pub type Written = OneshotReceiverOf<Types, ClientWriteResult<Types>>;
@@ -44,13 +31,13 @@ pub struct Intake {
 
 /// The other end, for the task that takes them in.
 pub struct Proposals {
-    queue: mpsc::Receiver<Waiting>,
+    rounds: Gathering<Waiting>,
 }
 
 impl Intake {
     pub fn new() -> (Intake, Proposals) {
-        let (sender, receiver) = mpsc::channel(MAX_WAITING);
-        (Intake { queue: sender }, Proposals { queue: receiver })
+        let (queue, rounds) = Gathering::new();
+        (Intake { queue }, Proposals { rounds })
     }
 
     /// Queues a proposal, waiting while there are too many.
@@ -71,35 +58,19 @@ impl Proposals {
     pub async fn take_in(
         mut self,
         raft: Raft<Types, Machine>,
-        mut applied: watch::Receiver<Progress>,
+        applied: watch::Receiver<Progress>,
         stop: CancellationToken,
     ) {
         let metrics = raft.metrics();
-        let mut batch = Vec::new();
-        loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                first = self.queue.recv() => match first {
-                    Some(first) => batch.push(first),
-                    None => return,
-                }
-            }
-            tokio::task::yield_now().await;
+        let under_way = || {
             let last = metrics.borrow_watched().last_log_index.unwrap_or(0);
-            let under_way = last.saturating_sub(applied.borrow().index);
-            if under_way >= CROWD as u64 && self.queue.len() < ROUND {
-                let answered = applied.wait_for(|applied| applied.index >= last);
-                tokio::time::timeout(GATHER, answered).await.ok();
-            }
-            while batch.len() < MAX_WAITING
-                && let Ok(next) = self.queue.try_recv()
-            {
-                batch.push(next);
-            }
+            usize::try_from(last.saturating_sub(applied.borrow().index)).unwrap_or(usize::MAX)
+        };
+        while let Some(Some(round)) = stop.run_until_cancelled(self.rounds.next(under_way)).await {
             for Waiting {
                 proposal,
                 responder,
-            } in batch.drain(..)
+            } in round
             {
                 let handed = raft.client_write_ff(proposal, Some(responder)).await;
                 if let Err(fatal) = handed {

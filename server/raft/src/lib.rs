@@ -36,6 +36,7 @@ mod error;
 mod extent;
 mod form;
 mod forward;
+mod gather;
 mod heir;
 mod intake;
 mod link;

@@ -14,7 +14,7 @@ use trireme_proto::raft::{DescribeRequest, Description, Payload, Payloads, Snaps
 use trireme_state::Level;
 
 use crate::agreement::Release;
-use crate::dial::PeerStream;
+use crate::dial::{PeerStream, buffered};
 use crate::entry::Types;
 use crate::link::{ADDRESSEE, FORMS, MAX_MESSAGE_BYTES, REFUSED};
 use crate::machine::Snapshot;
@@ -246,6 +246,8 @@ pub async fn serve_connection<S: PeerStream>(
         .keep_alive_timeout(KEEP_ALIVE)
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(8 << 20)
+        // Each frame is a write of its own.
+        .max_frame_size(128 << 10)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
     tokio::select! {
         () = stop.cancelled() => {}
@@ -294,7 +296,7 @@ pub fn serve_listener(
                 let Some(acceptor) = acceptor else {
                     return serve_connection(service, stream, stop).await;
                 };
-                match tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await {
+                match tokio::time::timeout(HANDSHAKE, acceptor.accept(buffered(stream))).await {
                     Ok(Ok(stream)) => serve_connection(service, stream, stop).await,
                     Ok(Err(error)) => tracing::debug!(%error, "TLS from a peer"),
                     Err(_) => tracing::debug!("TLS from a peer took too long"),
