@@ -12,7 +12,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::admission::injection::template::TOKEN_AUDIENCE;
 use crate::api::Api;
 use crate::identity::Identity;
-use crate::impersonate::impersonate;
+use crate::impersonate::{self, impersonate};
 use crate::store::Freshness;
 
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +42,10 @@ pub(crate) fn from_certificate(der: &[u8]) -> Result<Identity, CertificateError>
 /// Services of Envoy's that proxies call with tokens made for the mesh, which are good for nothing else.
 const MESH_SERVICES: &str = "/envoy.service.";
 
+fn mesh_audiences(api: &Api) -> [&str; 2] {
+    [api.token_key.issuer(), TOKEN_AUDIENCE]
+}
+
 /// Who asks for `path`: the certificate's identity, else the bearer token's, else anonymous; then whom he
 /// impersonates.
 pub(crate) async fn identify(
@@ -54,12 +58,11 @@ pub(crate) async fn identify(
         Some(identity) => identity,
         None => match bearer(headers)? {
             Some(token) => {
-                let own = api.token_key.issuer();
                 let audiences = match path.starts_with(MESH_SERVICES) {
-                    true => vec![own, TOKEN_AUDIENCE],
-                    false => vec![own],
+                    true => &mesh_audiences(api)[..],
+                    false => &[api.token_key.issuer()],
                 };
-                let holder = holder(api, token, &audiences).await?;
+                let holder = holder(api, token, audiences).await?;
                 holder.ok_or_else(Status::unauthorized)?
             }
             None => Identity::anonymous(),
@@ -95,7 +98,7 @@ impl MeshToken {
     ) -> Option<Self> {
         let is_proxy = request.uri().path().starts_with(MESH_SERVICES)
             && identity.service_account().is_some()
-            && !request.headers().contains_key("impersonate-user");
+            && !request.headers().contains_key(impersonate::USER);
         let token = bearer(request.headers()).ok()?.filter(|_| is_proxy)?;
         Some(Self {
             api: api.clone(),
@@ -107,8 +110,7 @@ impl MeshToken {
     #[must_use]
     pub fn is_good(&self) -> bool {
         let Self { api, token } = self;
-        let audiences = [api.token_key.issuer(), TOKEN_AUDIENCE];
-        let claims = api.token_key.verify(token, &audiences, api.now());
+        let claims = api.token_key.verify(token, &mesh_audiences(api), api.now());
         claims.is_some_and(|claims| claims.identity(&api.store).is_some())
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
 use trireme_fairness::Mark;
 use trireme_model::kinds::{self, Kinds};
@@ -157,7 +158,7 @@ async fn dispatch(
         };
         // The other server may ask the same rules again.
         api.authorizer.check(&identity, &asked.attributes())?;
-        return aggregation::pass_on(&caller, &remote, request).await;
+        return Box::pin(aggregation::pass_on(&caller, &remote, request)).await;
     }
     let mut kinds = api.kinds();
     let route = match route::parse(&kinds, &path) {
@@ -269,11 +270,11 @@ impl Exchange<'_> {
                 request,
                 ..
             } = self;
-            return stream_proxy::connect(&caller, &target, &params, request).await;
+            return Box::pin(stream_proxy::connect(&caller, &target, &params, request)).await;
         }
         if self.target.part() == proxy::PART {
             label.verb = "connect";
-            return proxy::connect(&self.caller, &self.target, self.request).await;
+            return Box::pin(proxy::connect(&self.caller, &self.target, self.request)).await;
         }
         let verb = self
             .verb(watch)
@@ -282,16 +283,18 @@ impl Exchange<'_> {
         let asked = Asked::of(verb, &self.target);
         // Of a watch: until it has begun.
         let _turn = label.turn(&self.caller, &asked, self.width(verb)).await?;
+        // Boxed, or every request would be as large as the largest of them.
         match verb {
-            "watch" => self.watch().await,
-            "list" => self.list().await,
-            "get" => self.get().await,
-            "create" => self.create().await,
-            "update" => self.update().await,
-            "patch" => self.patch().await,
-            "deletecollection" => self.delete_collection().await,
-            _ => self.delete().await,
+            "watch" => self.watch().boxed(),
+            "list" => self.list().boxed(),
+            "get" => self.get().boxed(),
+            "create" => self.create().boxed(),
+            "update" => self.update().boxed(),
+            "patch" => self.patch().boxed(),
+            "deletecollection" => self.delete_collection().boxed(),
+            _ => self.delete().boxed(),
         }
+        .await
     }
 
     /// What is done, in Kubernetes' words; `None` where there is no such thing.

@@ -12,6 +12,9 @@ use trireme_model::status::Status;
 use crate::authorize::{Attributes, Authorizer};
 use crate::identity::{ANONYMOUS, AUTHENTICATED, Identity, UNAUTHENTICATED};
 
+/// The header that names whom a request is to count as.
+pub(crate) const USER: &str = "impersonate-user";
+
 /// Before the key of an extra value, in headers.
 const EXTRA: &str = "impersonate-extra-";
 /// The group of what only this asks for.
@@ -35,7 +38,7 @@ impl Wish {
         };
         let first = |name: &str| headers.get(name).map_or(Ok(String::new()), text);
         let mut wish = Wish {
-            user: first("impersonate-user")?,
+            user: first(USER)?,
             uid: first("impersonate-uid")?,
             ..Wish::default()
         };

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::{Request, Response, header};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Incoming;
@@ -94,7 +95,7 @@ pub async fn serve<L: Listener>(
             peer: Some(Peer(peer.ip())),
             ..port.clone()
         };
-        let connection = connection(io, acceptor.clone(), port, shutdown.clone());
+        let connection = connection(Box::new(io), acceptor.clone(), port, shutdown.clone());
         connections.spawn(async move {
             let _slot = slot;
             if let Err(error) = connection.await {
@@ -117,8 +118,21 @@ pub async fn serve<L: Listener>(
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-async fn connection<Io: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
-    io: Io,
+trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
+
+/// Neither generic nor `async`, so that TLS and HTTP are compiled here, once, and not in who calls, with less optimisation.
+fn connection(
+    io: Box<dyn Io>,
+    acceptor: TlsAcceptor,
+    port: Port,
+    shutdown: CancellationToken,
+) -> BoxFuture<'static, Result<(), BoxError>> {
+    Box::pin(secured(io, acceptor, port, shutdown))
+}
+
+async fn secured(
+    io: Box<dyn Io>,
     acceptor: TlsAcceptor,
     port: Port,
     shutdown: CancellationToken,
@@ -226,11 +240,19 @@ impl Port {
                 std::future::pending::<()>().await;
             }
         };
+        let early_end = async {
+            tokio::select! {
+                () = silence => Err("no request came in time"),
+                () = shutdown.cancelled() => Ok(()),
+            }
+        };
+        // As a set it is looked at when it has news, not whenever the connection has.
+        let mut early_end = FuturesUnordered::from_iter([early_end]);
         tokio::select! {
             result = connection.as_mut() => return result,
-            () = silence => return Err("no request came in time".into()),
-            () = shutdown.cancelled() => connection.as_mut().graceful_shutdown(),
+            Some(end) = early_end.next() => end?,
         }
+        connection.as_mut().graceful_shutdown();
         connection.await
     }
 }
@@ -249,7 +271,7 @@ fn request_of(
             .get(header::CONTENT_TYPE)
             .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
         if is_grpc {
-            return grpc_of(&api, &services, identity, request).await;
+            return Box::pin(grpc_of(&api, &services, identity, request)).await;
         }
         let (parts, mut body) = request.into_parts();
         let limit = api.config.limits.max_object_bytes;

@@ -77,7 +77,9 @@ pub(crate) async fn create_checked(
     if generated {
         draw_name(&mut object);
     }
-    let uid = uuid::Uuid::new_v4().to_string();
+    let uid = uuid::Builder::from_random_bytes(rand::random())
+        .into_uuid()
+        .to_string();
     // The one kind that Kubernetes names where its maker does not.
     if target.kind == *trireme_model::kinds::LIMIT_RANGE && meta::name(&object).is_empty() {
         meta::set_name(&mut object, &uid);
@@ -95,7 +97,7 @@ pub(crate) async fn create_checked(
         let (new, beside, remarks) = match admitted {
             Ok(admitted) => admitted,
             Err(halt) => {
-                if let Err(refused) = attempts.resume(&write, halt).await {
+                if let Err(refused) = Box::pin(attempts.resume(&write, halt)).await {
                     // An apply whose answer was lost meets the addresses and ports of the object that it made itself.
                     return match track {
                         Track::Applied if store.read(&target.key())?.is_some() => {
