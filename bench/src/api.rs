@@ -25,7 +25,7 @@ pub struct Options {
     /// How long each measurement of creates takes.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Measurements of each sort; their median counts.
+    /// Measurements of each sort; their median counts, and of processor time their mean.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// Objects that are listed.
@@ -88,6 +88,8 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Figure>> {
 
     let mut figures = creates(options, &mut load).await?;
     eprintln!("bench: {} objects after creates", load.objects);
+    // What the store still has to compact is no cost of lists.
+    load.plane.settle().await?;
     figures.extend(lists(options, &load).await?);
     for (what, path, accept) in DOCUMENTS {
         let (_, cpu) = load.read(accept, path, READINGS).await?;
@@ -121,7 +123,9 @@ async fn creates(options: &Options, load: &mut Load) -> anyhow::Result<Vec<Figur
     let of = |part: fn(&Cost) -> f64| median(costs.iter().map(part).collect());
     let millis = |millis: f64| Duration::from_secs_f64(millis / 1e3);
     let what = format!("a create by {} clients", options.clients);
-    let cpu = millis(of(|cost| cost.cpu_us) / 1e3);
+    // Not the median, which could miss the store's compactions.
+    let sum = |part: fn(&Cost) -> f64| costs.iter().map(part).sum::<f64>();
+    let cpu = millis(sum(|it| it.cpu_us * it.per_second) / sum(|it| it.per_second) / 1e3);
     Ok(vec![
         Figure::fine_time(format!("{what}: CPU of all servers"), cpu).at_most(0.5),
         Figure::time(format!("{what}: p99"), millis(of(|cost| cost.p99_ms))),
