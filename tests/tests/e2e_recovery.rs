@@ -247,10 +247,15 @@ fn shows(folder: &Path, text: &str) -> Result<bool> {
     Ok(false)
 }
 
+/// Whether a part of the text is there. Not all of it: files are compressed, which breaks it wherever four of its bytes happen
+/// to stand earlier in their block.
 fn has_text(bytes: &[u8], text: &str) -> bool {
-    let first = text.as_bytes()[0];
-    let mut starts = bytes.iter().enumerate().filter(|(_, byte)| **byte == first);
-    starts.any(|(at, _)| bytes[at..].starts_with(text.as_bytes()))
+    /// Too long to be anywhere by chance.
+    const PART_BYTES: usize = 12;
+    let (parts, _) = text.as_bytes().as_chunks::<PART_BYTES>();
+    parts
+        .iter()
+        .any(|part| bytes.array_windows().any(|window| window == part))
 }
 
 /// What a backup holds behind its two lines.
@@ -295,8 +300,12 @@ fn secrets_are_shown_by_no_file() -> Result<()> {
     let data = cluster.data();
     let place = ["--data", text(&data)?];
     let kubectl = cluster.kubectl("1.37")?;
-    let hidden = ["8fq2 the first value", "x7Lp the second value"].map(|it| STANDARD.encode(it));
-    let plain = "kz5w what everybody may see";
+    let hidden = [
+        "8fq2Zk0vTgy5RxbW1mJc7dHs4LwqE9nVa3UpXo6iKzB2tYeG",
+        "x7LpQd3uNa8SjF1hCw6oMr0bVy4gZk9eIt2mDs5cHq7nWvAf",
+    ]
+    .map(|it| STANDARD.encode(it));
+    let plain = "kz5wPj1eGx8uBn3rYc6tLo0aSv4iFm9dRq2hTb7yNw5gUlXs";
     let secret = |value: &str| {
         let data = format!("{{\"data\": {{\"password\": \"{value}\"}}}}");
         kubectl.ok(&["patch", "secret", "hidden", "-p", &data])

@@ -15,6 +15,8 @@ use trireme_state::{Command, EventKind, KeyValue, Operation, RangeRequest, Reply
 use super::Keyring;
 
 const LIMIT: Duration = Duration::from_secs(30);
+/// Of a needle: too long to be anywhere by chance.
+const PART_BYTES: usize = 12;
 
 pub(crate) async fn replica(folder: &Path) -> Arc<Replica> {
     let replica = Replica::open(ReplicaConfig {
@@ -38,9 +40,9 @@ pub(crate) async fn replica(folder: &Path) -> Arc<Replica> {
     replica
 }
 
-/// Text that nothing else has, and that no compression changes much.
+/// Text that nothing else has.
 fn needle() -> String {
-    let random: [u8; 24] = rand::random();
+    let random: [u8; 48] = rand::random();
     random.map(|byte| format!("{byte:02x}")).concat()
 }
 
@@ -75,7 +77,8 @@ fn read(replica: &Replica, key: &Bytes) -> (String, Option<u32>) {
     (text, sealed_by(&kept.value))
 }
 
-/// Whether any file below shows the text.
+/// Whether any file below shows a part of the text. Not all of it: files are compressed, which breaks it wherever four of its
+/// bytes happen to stand earlier in their block.
 fn shows(folder: &Path, text: &str) -> bool {
     std::fs::read_dir(folder).unwrap().any(|entry| {
         let path = entry.unwrap().path();
@@ -83,8 +86,8 @@ fn shows(folder: &Path, text: &str) -> bool {
             return shows(&path, text);
         }
         let bytes = std::fs::read(&path).unwrap();
-        let mut windows = bytes.windows(text.len());
-        windows.any(|window| window == text.as_bytes())
+        let mut parts = text.as_bytes().chunks(PART_BYTES);
+        parts.any(|part| bytes.windows(part.len()).any(|window| window == part))
     })
 }
 
