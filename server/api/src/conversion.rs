@@ -123,7 +123,7 @@ async fn ask(
                 .filter(|it| matches!(*it, "v1" | "v1beta1"))
         })
         .ok_or("failed: no supported conversion review versions")?;
-    let uid = uuid::Uuid::new_v4().to_string();
+    let uid = crate::uid::draw();
     let question = json!({
         "apiVersion": format!("apiextensions.k8s.io/{version}"),
         "kind": REVIEW,

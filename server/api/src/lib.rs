@@ -52,6 +52,7 @@ mod stream_proxy;
 mod subresource;
 mod token;
 mod turns;
+mod uid;
 mod usage;
 mod verb;
 mod views;

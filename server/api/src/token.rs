@@ -132,7 +132,7 @@ impl TokenKey {
             "iat": now.as_second(),
             "nbf": now.as_second(),
             "iss": self.issuer,
-            "jti": uuid::Uuid::new_v4().to_string(),
+            "jti": crate::uid::draw(),
             "sub": format!("system:serviceaccount:{}:{}", grant.namespace, grant.name),
             "kubernetes.io": private,
         });

@@ -42,9 +42,8 @@ pub(crate) fn name<B>(request: &mut Request<B>) -> HeaderValue {
     let own = text(request.headers(), HEADER);
     let own = HeaderValue::from_str(&own[..own.len().min(NAME_MAX_BYTES)]);
     let name = own.ok().filter(|own| !own.is_empty()).unwrap_or_else(|| {
-        let uuid = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
         // Digits and hyphens alone.
-        HeaderValue::from_str(&uuid.to_string()).unwrap_or(HeaderValue::from_static("-"))
+        HeaderValue::from_str(&crate::uid::draw()).unwrap_or(HeaderValue::from_static("-"))
     });
     request.extensions_mut().insert(Name(name.clone()));
     name

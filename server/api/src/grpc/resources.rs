@@ -165,10 +165,10 @@ impl Call {
     /// Begins to note what is asked for, where the audit policy has it.
     fn note(&self, verb: &str, target: &Target) -> Option<Entry> {
         self.api.audit()?;
-        let id = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
+        let id = crate::uid::draw();
         let asker = self.asker.as_ref().map(|asker| &asker.0);
         let origin = Origin {
-            id: &id.to_string(),
+            id: &id,
             asker: asker.unwrap_or(&self.identity),
             becomes: asker.map(|_| &self.identity),
             uri: PATH,

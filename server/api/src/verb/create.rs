@@ -77,9 +77,7 @@ pub(crate) async fn create_checked(
     if generated {
         draw_name(&mut object);
     }
-    let uid = uuid::Builder::from_random_bytes(rand::random())
-        .into_uuid()
-        .to_string();
+    let uid = crate::uid::draw();
     // The one kind that Kubernetes names where its maker does not.
     if target.kind == *trireme_model::kinds::LIMIT_RANGE && meta::name(&object).is_empty() {
         meta::set_name(&mut object, &uid);

@@ -143,7 +143,7 @@ impl Webhook {
         if review.identity().is_own() && self.hangs() {
             return Err("it has not answered a moment ago".to_owned());
         }
-        let uid = uuid::Uuid::new_v4().to_string();
+        let uid = crate::uid::draw();
         let mut request = subject.request.clone();
         request["uid"] = uid.as_str().into();
         request["object"] = subject.object.clone();
