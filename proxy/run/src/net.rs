@@ -1,5 +1,6 @@
 //! What the proxy asks of the network: listening, connecting, resolving. The real one is [`System`];
-//! the simulator brings its own, so nothing beyond this trait may touch a socket.
+//! the simulator brings its own, so nothing beyond this trait may need a socket. The tunnels' relay takes those that it
+//! finds to be the kernel's, and leaves all others alone.
 
 use std::any::Any;
 use std::future::Future;

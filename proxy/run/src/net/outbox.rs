@@ -230,22 +230,31 @@ impl Drop for Owned {
     }
 }
 
+/// Runs a test where the outbox is used.
+#[cfg(test)]
+pub fn on_a_loaded_worker(test: impl Future<Output = ()>) {
+    use tokio::runtime::{Builder, LocalOptions};
+    let mut runtime = Builder::new_current_thread();
+    let runtime = runtime.enable_all().build_local(LocalOptions::default());
+    runtime.unwrap().block_on(async {
+        tokio::task::spawn_local(run());
+        pace::load();
+        let limit = Duration::from_secs(60);
+        tokio::time::timeout(limit, test).await.unwrap();
+    });
+}
+
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
-    use tokio::runtime::{Builder, LocalOptions};
 
     use super::*;
 
     /// With our end of a connection on a loaded worker, and the other.
     fn connected(test: impl AsyncFnOnce(Socket, TcpStream)) {
-        let mut runtime = Builder::new_current_thread();
-        let runtime = runtime.enable_all().build_local(LocalOptions::default());
-        runtime.unwrap().block_on(async {
-            tokio::task::spawn_local(run());
-            pace::load();
+        on_a_loaded_worker(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let ours = TcpStream::connect(listener.local_addr().unwrap())
                 .await
@@ -253,10 +262,7 @@ mod tests {
             SockRef::from(&ours).set_send_buffer_size(8192).unwrap();
             let other = listener.accept().await.unwrap().0;
             tokio::task::yield_now().await;
-            let testing = test(Socket::new(ours), other);
-            tokio::time::timeout(Duration::from_secs(60), testing)
-                .await
-                .unwrap();
+            test(Socket::new(ours), other).await;
         });
     }
 

@@ -3,11 +3,10 @@ use std::cell::Cell;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::{Builder, LocalOptions};
 use tokio::task::{JoinHandle, spawn_local};
 
 use super::*;
-use crate::net::outbox;
+use crate::net::outbox::on_a_loaded_worker;
 use crate::tunnel::join;
 
 #[derive(Clone, Default)]
@@ -25,16 +24,6 @@ struct Joined {
     server: TcpStream,
     counted: Counted,
     tunnel: JoinHandle<Outcome>,
-}
-
-fn on_a_loaded_worker(test: impl Future<Output = ()>) {
-    let mut runtime = Builder::new_current_thread();
-    let runtime = runtime.enable_all().build_local(LocalOptions::default());
-    runtime.unwrap().block_on(async {
-        spawn_local(outbox::run());
-        pace::load();
-        timeout(Duration::from_secs(60), test).await.unwrap();
-    });
 }
 
 async fn side() -> (Side, TcpStream) {
