@@ -11,7 +11,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use socket2::SockRef;
+use rustix::io::Errno;
+use rustix::net::{SendFlags, send};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
@@ -64,11 +65,11 @@ impl Unsent {
         while !self.bytes.is_empty() {
             // SAFETY: there are bytes, so the socket is open.
             let socket = unsafe { BorrowedFd::borrow_raw(self.socket) };
-            match SockRef::from(&socket).send_with_flags(&self.bytes, libc::MSG_NOSIGNAL) {
+            match send(socket, &self.bytes, SendFlags::NOSIGNAL) {
                 Ok(sent) if sent < self.bytes.len() => drop(self.bytes.drain(..sent)),
                 Ok(_) => self.bytes = Vec::new(),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(error),
-                Err(error) => self.fail(&error),
+                Err(Errno::AGAIN) => return Err(io::ErrorKind::WouldBlock.into()),
+                Err(error) => self.fail(&error.into()),
             }
         }
         Ok(())
@@ -247,6 +248,7 @@ pub fn on_a_loaded_worker(test: impl Future<Output = ()>) {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
+    use socket2::SockRef;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 

@@ -6,7 +6,7 @@
 
 use std::any::Any;
 use std::cell::RefCell;
-use std::io::{self, Read as _};
+use std::io;
 use std::net::TcpStream;
 use std::ops::Range;
 use std::os::fd::AsRawFd as _;
@@ -16,8 +16,9 @@ use std::time::Duration;
 
 use mio::unix::SourceFd;
 use mio::{Events, Registry, Token};
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, SendFlags, recv, send};
 use slab::Slab;
-use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::AbortHandle;
@@ -57,17 +58,18 @@ impl Pair {
     }
 
     /// The kernel tells an error once.
-    fn fail(&mut self, side: usize, error: &io::Error) {
-        self.failed.get_or_insert(failure(side, error));
+    #[cold]
+    fn fail(&mut self, side: usize, error: Errno) {
+        self.failed.get_or_insert(failure(side, &error.into()));
         self.stop();
     }
 
     fn read(&mut self, from: usize, room: &mut [u8], now: Instant) -> usize {
-        let read = match self.sockets[from].read(room) {
-            Ok(read) => read,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return 0,
+        let read = match recv(&self.sockets[from], &mut *room, RecvFlags::empty()) {
+            Ok((read, _)) => read,
+            Err(Errno::AGAIN) => return 0,
             Err(error) => {
-                self.fail(from, &error);
+                self.fail(from, error);
                 return 0;
             }
         };
@@ -85,11 +87,10 @@ impl Pair {
     }
 
     fn write(&mut self, to: usize, message: &[u8]) {
-        let socket = SockRef::from(&self.sockets[to]);
-        let sent = match socket.send_with_flags(message, libc::MSG_NOSIGNAL) {
+        let sent = match send(&self.sockets[to], message, SendFlags::NOSIGNAL) {
             Ok(sent) => sent,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
-            Err(error) => return self.fail(to, &error),
+            Err(Errno::AGAIN) => 0,
+            Err(error) => return self.fail(to, error),
         };
         if sent < message.len() {
             self.unsent[to] = message[sent..].to_vec();
@@ -112,9 +113,12 @@ fn place(token: Token) -> (usize, usize) {
     (token.0 / 2, token.0 % 2)
 }
 
-/// Passes on one message of each socket that has news.
-fn pass(events: &Events, pairs: &mut Slab<Pair>, room: &mut [u8]) {
-    let mut messages: Vec<(Token, Range<usize>)> = Vec::with_capacity(TURN);
+/// Who has sent it, and where it lies.
+type Message = (Token, Range<usize>);
+
+/// Passes on one message of each socket that has news. The system calls are rustix', which are compiled in: the processor
+/// has forgotten where functions return to when it comes back from the kernel, and the C library's would be two more.
+fn pass(events: &Events, pairs: &mut Slab<Pair>, room: &mut [u8], messages: &mut Vec<Message>) {
     let (mut events, now) = (events.iter().peekable(), Instant::now());
     while events.peek().is_some() {
         let mut used = 0;
@@ -139,13 +143,13 @@ fn pass(events: &Events, pairs: &mut Slab<Pair>, room: &mut [u8]) {
 }
 
 async fn run(mut poll: AsyncFd<mio::Poll>, pairs: Pairs) {
-    let mut events = Events::with_capacity(TURN);
+    let (mut events, mut messages) = (Events::with_capacity(TURN), Vec::new());
     while let Ok(mut ready) = poll.readable_mut().await {
         // A look that does not wait is not interrupted, and fails for nothing else.
         let _ = ready
             .get_inner_mut()
             .poll(&mut events, Some(Duration::ZERO));
-        SCRATCH.with_borrow_mut(|room| pass(&events, &mut pairs.borrow_mut(), room));
+        SCRATCH.with_borrow_mut(|room| pass(&events, &mut pairs.borrow_mut(), room, &mut messages));
         match events.iter().count() {
             TURN => tokio::task::yield_now().await,
             _ => ready.clear_ready(),

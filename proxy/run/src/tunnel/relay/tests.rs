@@ -1,6 +1,7 @@
 use std::cell::Cell;
 
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use socket2::SockRef;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, spawn_local};
