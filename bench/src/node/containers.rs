@@ -133,9 +133,17 @@ impl Stand {
         let (bundle, id) = (self.path(peer), format!("{peer}-{round}"));
         config["ociVersion"] = "1.0.2".into();
         config["root"]["path"] = "rootfs".into();
-        config["linux"]["cgroupsPath"] = format!("{}/{id}", self.cgroup.path()).into();
         drop_nulls(&mut config);
-        std::fs::write(bundle.join("config.json"), config.to_string())?;
+        // Its control group is named by the mounts that show it, too.
+        let ours = config["linux"]["cgroupsPath"].as_str();
+        let (ours, its) = (
+            ours.context("no cgroupsPath")?,
+            format!("{}/{id}", self.cgroup.path()),
+        );
+        std::fs::write(
+            bundle.join("config.json"),
+            config.to_string().replace(ours, &its),
+        )?;
         let run: [&OsStr; 5] = [
             "run".as_ref(),
             "--detach".as_ref(),
