@@ -38,7 +38,7 @@ impl Machines {
             .tempdir_in("/var/tmp")?;
         let program = e2e::cluster::trireme()?;
         let older = match to_be_upgraded {
-            true => release::program(scratch.path(), "a rolling upgrade")?,
+            true => release::program(release::FIRST, scratch.path(), "a rolling upgrade")?,
             false => None,
         };
         let names = |role: &str, count: usize| -> Vec<String> {

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-/// The commit that counts as released.
-pub const COMMIT: &str = "12b4c14";
-/// Where its store was written; its own record of its machines names files there.
-const STORE_HOME: &str = "/var/tmp/trireme-12b4c14";
+/// The commit of the first release.
+pub const FIRST: &str = "12b4c14";
+/// The commit of the latest release.
+pub const LATEST: &str = "5c8f601f";
 
 /// An object that is in the store.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,59 +28,74 @@ pub struct Stored {
 }
 
 /// A file of the release, or `None` and a line that says what is not shown without it.
-fn find(name: &str, shows: &str) -> Option<PathBuf> {
+pub fn find(commit: &str, name: &str, shows: &str) -> Option<PathBuf> {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
     let kept = tests.join("data/releases");
     let shared = std::env::var_os("TRIREME_RELEASES")
         .map_or_else(|| tests.join("../../shared/releases"), PathBuf::from);
-    let places = [kept, shared].map(|folder| folder.join(COMMIT).join(name));
+    let places = [kept, shared].map(|folder| folder.join(commit).join(name));
     let found = places.iter().find(|path| path.exists()).cloned();
     if found.is_none() {
         println!(
-            "NOT SHOWN: {shows}: {} is missing (TRIREME_RELEASES names the folder that holds {COMMIT}/)",
+            "NOT SHOWN: {shows}: {} is missing (TRIREME_RELEASES names the folder that holds {commit}/)",
             places[1].display()
         );
     }
     found
 }
 
-/// Unpacks the released program into `scratch`, where there is one.
-pub fn program(scratch: &Path, shows: &str) -> Result<Option<PathBuf>> {
-    let Some(packed) = find("trireme.zst", shows) else {
-        return Ok(None);
+/// Unpacks a release's binaries below `scratch` and returns the path of `trireme`, or `None` if they are unavailable.
+pub fn program(commit: &str, scratch: &Path, shows: &str) -> Result<Option<PathBuf>> {
+    let binaries: &[&str] = match commit {
+        FIRST => &["trireme"],
+        _ => &["trireme", "trireme-shim", "trireme-proxy"],
     };
-    let program = scratch.join(format!("trireme-{COMMIT}"));
-    let unpack = || -> std::io::Result<()> {
-        zstd::stream::copy_decode(File::open(&packed)?, File::create(&program)?)?;
-        std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755))
-    };
-    unpack().with_context(|| format!("unpacking {}", packed.display()))?;
-    Ok(Some(program))
+    let directory = scratch.join(format!("release-{commit}"));
+    std::fs::create_dir_all(&directory)?;
+    for name in binaries {
+        let Some(packed) = find(commit, &format!("{name}.zst"), shows) else {
+            return Ok(None);
+        };
+        let binary = directory.join(name);
+        let unpack = || -> std::io::Result<()> {
+            zstd::stream::copy_decode(File::open(&packed)?, File::create(&binary)?)?;
+            std::fs::set_permissions(&binary, std::fs::Permissions::from_mode(0o755))
+        };
+        unpack().with_context(|| format!("unpacking {}", packed.display()))?;
+    }
+    Ok(Some(directory.join("trireme")))
 }
 
 /// Unpacks the recorded store of three servers to `data`, where `trireme up --data` finds it, and answers what is in it.
-pub fn store(data: &Path, shows: &str) -> Result<Option<Vec<Stored>>> {
-    let (Some(packed), Some(objects)) =
-        (find("store.tar.zst", shows), find("store.objects", shows))
-    else {
+pub fn store(commit: &str, data: &Path, shows: &str) -> Result<Option<Vec<Stored>>> {
+    let packed = find(commit, "store.tar.zst", shows);
+    let (Some(packed), Some(objects)) = (packed, objects(commit, shows)?) else {
         return Ok(None);
     };
     let beside = data.with_extension("unpacked");
     let unpack = || -> Result<()> {
         let stream = zstd::Decoder::new(BufReader::new(File::open(&packed)?))?;
         tar::Archive::new(stream).unpack(&beside)?;
-        let home = Path::new(STORE_HOME).file_name().context("a name")?;
-        std::fs::rename(beside.join(home).join("up"), data)?;
+        let home = format!("trireme-{commit}");
+        std::fs::rename(beside.join(&home).join("up"), data)?;
         std::fs::remove_dir_all(&beside)?;
         // It is not where it was written, so that several may be looked at at once.
         let record = data.join("up.json");
-        let old_home = format!("{STORE_HOME}/up");
+        let old_home = format!("/var/tmp/{home}/up");
         let text = std::fs::read_to_string(&record)?;
         ensure!(text.contains(&old_home), "up.json names no {old_home}");
         let text = text.replace(&old_home, data.to_str().context("a path that is text")?);
         Ok(std::fs::write(&record, text)?)
     };
     unpack().with_context(|| format!("unpacking {}", packed.display()))?;
+    Ok(Some(objects))
+}
+
+/// Returns the objects in a release's recorded store and backup.
+pub fn objects(commit: &str, shows: &str) -> Result<Option<Vec<Stored>>> {
+    let Some(objects) = find(commit, "store.objects", shows) else {
+        return Ok(None);
+    };
     let lines = std::fs::read_to_string(&objects)?;
     let stored: Result<Vec<Stored>> = lines.lines().map(of_line).collect();
     Ok(Some(stored.with_context(|| objects.display().to_string())?))

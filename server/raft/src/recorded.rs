@@ -15,6 +15,7 @@ use openraft::raft::{
     TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
+use trireme_proto::raft::{DescribeRequest, Description, Payload, Payloads, SnapshotChunk};
 use trireme_state::{Command, Compare, KeyValue, Operation, OperationResult, Reply, Txn, TxnReply};
 
 use crate::entry::{
@@ -290,21 +291,71 @@ fn bytes(hex: &str) -> Vec<u8> {
         .collect()
 }
 
-/// Name and bytes of all that the first release wrote.
-fn released() -> BTreeMap<String, Vec<u8>> {
-    let text = include_str!("../../../tests/data/releases/12b4c14/forms.txt");
-    let lines = text.lines().filter(|line| !line.starts_with('#'));
-    lines
-        .map(|line| {
-            let (name, hex) = line.split_once(": ").unwrap();
-            (name.to_owned(), bytes(hex))
-        })
-        .collect()
+/// Level 2 and the protobuf envelopes, first recorded for release 5c8f601f.
+fn level_2_samples() -> Vec<Sample> {
+    fn message<T: prost::Message + Default>(name: &'static str, value: T) -> Sample {
+        Sample {
+            name,
+            bytes: value.encode_to_vec().into(),
+            again: |bytes| Ok(T::decode(bytes).unwrap().encode_to_vec().into()),
+        }
+    }
+    let raise = Entry {
+        log_id: log_id(300, 1003),
+        payload: EntryPayload::Normal(Proposal::encode(&Command::Raise { level: 2 })),
+    };
+    let payload = Payload {
+        data: "data".into(),
+        disk_full: true,
+    };
+    let chunk = SnapshotChunk {
+        header: "header".into(),
+        file: "000009.sst".into(),
+        offset: 1 << 18,
+        data: "data".into(),
+        last: true,
+        level: 2,
+    };
+    let description = Description {
+        least_level: 1,
+        greatest_level: 2,
+        program: "0.1.0".into(),
+        cluster: "0123456789abcdef".into(),
+    };
+    let all = vec![payload.clone(), Payload::default()];
+    vec![
+        sample("entry raise", raise),
+        message("envelope payload", payload),
+        message("envelope payloads", Payloads { all }),
+        message("envelope snapshot chunk", chunk),
+        message("describe", DescribeRequest { ready_for: 2 }),
+        message("describe answer", description),
+    ]
+}
+
+/// Checks that the samples encode to the recorded bytes, and that those survive decoding and encoding.
+fn assert_recorded(samples: Vec<Sample>, recording: &str) {
+    let lines = recording.lines().filter(|line| !line.starts_with('#'));
+    let recorded: BTreeMap<&str, &str> = lines.map(|line| line.split_once(": ").unwrap()).collect();
+    assert_eq!(samples.len(), recorded.len());
+    for sample in samples {
+        let (name, expected) = (sample.name, recorded[sample.name]);
+        assert_eq!(hex(&sample.bytes), expected, "{name}");
+        let reencoded = (sample.again)(&bytes(expected)).unwrap();
+        assert_eq!(hex(&reencoded), expected, "{name}");
+    }
 }
 
 #[test]
-fn what_is_written_is_what_the_first_release_wrote() {
-    let samples = samples();
+fn encodings_match_release_12b4c14() {
+    let recording = include_str!("../../../tests/data/releases/12b4c14/forms.txt");
+    assert_recorded(samples(), recording);
+}
+
+#[test]
+fn encodings_match_release_5c8f601f() {
+    let mut samples = samples();
+    samples.extend(level_2_samples());
     if let Some(file) = std::env::var_os("TRIREME_RECORD") {
         let lines = samples
             .iter()
@@ -312,13 +363,8 @@ fn what_is_written_is_what_the_first_release_wrote() {
         std::fs::write(file, lines.collect::<String>()).unwrap();
         return;
     }
-    let released = released();
-    assert_eq!(samples.len(), released.len());
-    for Sample { name, bytes, again } in samples {
-        let recorded = &released[name];
-        assert_eq!(hex(&bytes), hex(recorded), "{name}");
-        assert_eq!(hex(&again(recorded).unwrap()), hex(recorded), "{name}");
-    }
+    let recording = include_str!("../../../tests/data/releases/5c8f601f/forms.txt");
+    assert_recorded(samples, recording);
 }
 
 /// A field that no release knows: number 15, the text "later".

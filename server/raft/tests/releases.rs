@@ -5,7 +5,7 @@ mod fleet;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fleet::recorded::{Recorded, expected, objects};
+use fleet::recorded::{FIRST, Recorded, SECOND, expected, objects};
 use fleet::{ANY_PORT, LIMIT, closed, create, txn, until, value};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -17,15 +17,22 @@ use trireme_raft::{
 use trireme_state::Command;
 
 #[tokio::test]
-async fn the_store_of_the_first_release_opens_whole() {
-    let recorded = Recorded::unpack();
-    for (name, id) in &recorded.ids {
-        let config = ReplicaConfig::single(*id, recorded.store(name));
-        let replica = Replica::open(config).await.unwrap();
-        let (found, expected) = (objects(&replica), expected());
-        let missing: Vec<_> = expected.difference(&found).collect();
-        assert!(missing.is_empty(), "{name} lacks {missing:?}");
-        replica.shutdown().await;
+async fn the_store_of_every_release_opens_whole() {
+    for commit in [FIRST, SECOND] {
+        let recorded = Recorded::unpack(commit);
+        let mut expected = expected(commit);
+        if commit != FIRST {
+            // Secrets are encrypted from level 2 on; `e2e_upgrade` reads them through the API.
+            expected.retain(|object| !object.starts_with("[\"Secret\""));
+        }
+        for (name, id) in &recorded.ids {
+            let config = ReplicaConfig::single(*id, recorded.store(name));
+            let replica = Replica::open(config).await.unwrap();
+            let found = objects(&replica);
+            let missing: Vec<_> = expected.difference(&found).collect();
+            assert!(missing.is_empty(), "{commit}: {name} lacks {missing:?}");
+            replica.shutdown().await;
+        }
     }
 }
 
@@ -57,7 +64,7 @@ struct Cluster {
 
 impl Cluster {
     async fn new() -> Cluster {
-        let recorded = Recorded::unpack();
+        let recorded = Recorded::unpack(FIRST);
         let mut addresses = BTreeMap::new();
         for id in recorded.ids.values() {
             let listener = TcpListener::bind(ANY_PORT).await.unwrap();
@@ -164,7 +171,7 @@ async fn servers_of_two_releases_are_one_cluster_until_they_agree_on_more() {
     cluster.start(NAMES[2], &this).await.unwrap();
     cluster.agree(2).await;
     let objects = objects(cluster.any());
-    assert!(expected().is_subset(&objects));
+    assert!(expected(FIRST).is_subset(&objects));
 
     // Nobody goes back, and nothing is changed by who tries.
     cluster.stop(NAMES[0]).await;

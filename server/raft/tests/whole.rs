@@ -5,7 +5,7 @@ mod fleet;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use fleet::recorded::{Recorded, objects};
+use fleet::recorded::{FIRST, Recorded, objects};
 use fleet::{closed, create, until};
 use tempfile::TempDir;
 use trireme_raft::{Member, OpenError, Release, Replica, ReplicaConfig, Storage, Timing};
@@ -127,7 +127,7 @@ async fn cut_everywhere(store: &Path, id: u64, closed_in_order: bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_releases_store_cut_short() {
-    let recorded = Recorded::unpack();
+    let recorded = Recorded::unpack(FIRST);
     let name = "server-2";
     cut_everywhere(&recorded.store(name), recorded.ids[name], false).await;
 }

@@ -1,16 +1,23 @@
 //! The store that the released program left, opened by one program after the other.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use e2e::release::{COMMIT, Stored};
-use e2e::{Cluster, Kubectl};
+use e2e::cluster::trireme;
+use e2e::release::Stored;
+use e2e::{Cluster, Kubectl, eventually};
 
-use crate::KUBECTL;
+use crate::{KUBECTL, PATIENCE};
 
 /// Opens it by each of the programs in turn, which adds, changes and deletes.
-pub fn open(mut cluster: Cluster, stored: Vec<Stored>, turns: &[(&str, PathBuf)]) -> Result<()> {
+pub fn open(
+    commit: &str,
+    mut cluster: Cluster,
+    stored: Vec<Stored>,
+    turns: &[(&str, PathBuf)],
+) -> Result<()> {
     let recorded = stored.len();
     let mut expected: BTreeSet<Stored> = stored.into_iter().collect();
     for (turn, (name, program)) in turns.iter().enumerate() {
@@ -21,7 +28,7 @@ pub fn open(mut cluster: Cluster, stored: Vec<Stored>, turns: &[(&str, PathBuf)]
         let kubectl = cluster.kubectl(KUBECTL)?;
         has_all(&kubectl, &expected).with_context(|| format!("opened by {name}"))?;
         println!(
-            "the store of {COMMIT}, opened by {name} in {:.1} s: all {} objects are there ({recorded} were recorded)",
+            "the store of {commit}, opened by {name} in {:.1} s: all {} objects are there ({recorded} were recorded)",
             cluster.up_took.as_secs_f64(),
             expected.len()
         );
@@ -29,6 +36,32 @@ pub fn open(mut cluster: Cluster, stored: Vec<Stored>, turns: &[(&str, PathBuf)]
         has_all(&kubectl, &expected).with_context(|| format!("written by {name}"))?;
     }
     cluster.down()
+}
+
+/// Restores a backup into a new server on loopback, and checks that it serves every object.
+pub fn restore(backup: &Path, stored: Vec<Stored>, scratch: &Path) -> Result<()> {
+    let data = scratch.join("restored");
+    let command = |arguments: &[&str]| -> Result<Command> {
+        let mut command = Command::new(trireme()?);
+        command
+            .args(arguments)
+            .args(["--name", "restored", "--data"]);
+        command.arg(&data);
+        Ok(command)
+    };
+    let restored = command(&["backup", "restore", "--address", "127.0.0.1"])?
+        .arg(backup)
+        .output()?;
+    ensure!(restored.status.success(), "{restored:?}");
+    let expected = stored.into_iter().collect();
+    let mut server = command(&["server"])?.stderr(Stdio::null()).spawn()?;
+    let served = eventually("the restored server has every object", PATIENCE, || {
+        let kubectl = Kubectl::new(KUBECTL, &data.join("kubeconfig"), scratch)?;
+        has_all(&kubectl, &expected)
+    });
+    server.kill()?;
+    server.wait()?;
+    served.map(drop)
 }
 
 fn has_all(kubectl: &Kubectl, expected: &BTreeSet<Stored>) -> Result<()> {
@@ -50,14 +83,17 @@ fn change(kubectl: &Kubectl, turn: usize, expected: &mut BTreeSet<Stored>) -> Re
         expected.insert(Stored::of(&made));
     }
     let turn = turn.to_string();
-    for object in ["configmap/kept-20", "deployment/web", "service/web"] {
+    for kind in ["ConfigMap", "Deployment", "Service"] {
+        let object = expected.iter().rfind(|object| object.kind == kind);
+        let object = object.with_context(|| format!("a {kind} to update"))?;
         let note = format!("turn={turn}");
-        let noted = kubectl.json(&["annotate", "--overwrite", object, &note])?;
+        let target = ["-n", &object.namespace, kind, &object.name, &note];
+        let noted = kubectl.json(&[&["annotate", "--overwrite"][..], &target].concat())?;
         ensure!(noted["metadata"]["annotations"]["turn"] == *turn, "{noted}");
     }
-    let oldest = expected
-        .iter()
-        .find(|object| object.name.starts_with("kept-1"));
+    // A recorded ConfigMap if the release has some to spare, otherwise the oldest one created above.
+    let named = |prefix| expected.iter().find(|it| it.name.starts_with(prefix));
+    let oldest = named("kept-1").or_else(|| named("fresh-"));
     let oldest = oldest.context("a ConfigMap to delete")?.clone();
     kubectl.ok(&["delete", "configmap", &oldest.name])?;
     expected.remove(&oldest);

@@ -1,4 +1,4 @@
-//! The cluster that the first release left: `tests/data/releases`.
+//! The stores that releases wrote, from `tests/data/releases`.
 
 #![allow(dead_code)]
 
@@ -10,25 +10,26 @@ use tempfile::TempDir;
 use trireme_raft::Replica;
 use trireme_state::RangeRequest;
 
-const RELEASE: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../../tests/data/releases/12b4c14"
-);
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/releases");
+pub const FIRST: &str = "12b4c14";
+pub const SECOND: &str = "5c8f601f";
 
 /// Data directories of three servers, unpacked.
 pub struct Recorded {
+    commit: &'static str,
     directory: TempDir,
     /// Of the servers, by name.
     pub ids: BTreeMap<String, u64>,
 }
 
 impl Recorded {
-    pub fn unpack() -> Recorded {
+    pub fn unpack(commit: &'static str) -> Recorded {
         let directory = TempDir::new().unwrap();
-        let packed = std::fs::File::open(format!("{RELEASE}/store.tar.zst")).unwrap();
+        let packed = std::fs::File::open(format!("{RELEASES}/{commit}/store.tar.zst")).unwrap();
         let packed = zstd::Decoder::new(packed).unwrap();
         tar::Archive::new(packed).unpack(&directory).unwrap();
         let mut recorded = Recorded {
+            commit,
             directory,
             ids: BTreeMap::new(),
         };
@@ -42,7 +43,8 @@ impl Recorded {
     }
 
     fn data(&self, name: &str) -> PathBuf {
-        self.directory.path().join("trireme-12b4c14/up").join(name)
+        let home = format!("trireme-{}/up", self.commit);
+        self.directory.path().join(home).join(name)
     }
 
     pub fn store(&self, name: &str) -> PathBuf {
@@ -51,8 +53,8 @@ impl Recorded {
 }
 
 /// Kind, namespace, name and uid of every object, as the release's own API told them.
-pub fn expected() -> BTreeSet<String> {
-    let text = std::fs::read_to_string(format!("{RELEASE}/store.objects")).unwrap();
+pub fn expected(commit: &str) -> BTreeSet<String> {
+    let text = std::fs::read_to_string(format!("{RELEASES}/{commit}/store.objects")).unwrap();
     text.lines().map(str::to_owned).collect()
 }
 
