@@ -14,13 +14,17 @@ pub struct Options {
     /// Do it: no majority of the servers will ever come back
     #[arg(long)]
     others_are_lost: bool,
+    /// Use the store even if its write-ahead log is damaged, discarding all writes from the damage on. Only for a cluster
+    /// with no intact store and no recent backup
+    #[arg(long, requires = "others_are_lost")]
+    accept_data_loss: bool,
 }
 
 /// Without its flag it only looks, so that of several survivors the one that knows most can be chosen.
 pub fn run(options: &Options) -> Result<()> {
     let data = options.data.display();
     let (identity, found) = match options.others_are_lost {
-        true => recover(&options.data)?,
+        true => recover(&options.data, options.accept_data_loss)?,
         false => survivor(&options.data)?,
     };
     let members: Vec<&str> = found.members.values().map(|it| &*it.name).collect();

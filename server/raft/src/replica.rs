@@ -152,6 +152,7 @@ impl Replica {
                         cluster: cluster.clone(),
                         member,
                         level: timing.release.level(),
+                        accept_data_loss: false,
                     };
                     Arc::new(RocksEngine::open(&directory, &owner)?)
                 }
@@ -397,7 +398,7 @@ impl Replica {
         Box::pin(self.core.initialize(members))
     }
 
-    /// Adds a server that follows without a vote, and waits until it has caught up. The server
+    /// Adds a learner, which receives the log but does not vote. The server
     /// must be new: its id never used, its store empty. A member that is one already gets its new address.
     pub fn add_learner(
         &self,
@@ -407,12 +408,12 @@ impl Replica {
         Box::pin(self.core.add_learner(id, member))
     }
 
-    /// Gives a learner a vote.
+    /// Waits until a learner has caught up, then makes it a voter.
     pub fn promote(&self, id: u64) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(self.core.promote(id))
     }
 
-    /// Takes a member out of the cluster, for good.
+    /// Removes a member permanently. Fails if the remaining voters would have no quorum.
     pub fn remove(&self, id: u64) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(self.core.remove(id))
     }

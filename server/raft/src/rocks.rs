@@ -10,16 +10,20 @@ mod label;
 mod lock;
 mod options;
 mod space;
+mod sync_marker;
 mod threads;
+mod verify;
+mod view;
+mod wal;
 mod way_back;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 
 use bytes::Bytes;
 use rocksdb::{ColumnFamilyDescriptor, DBWithThreadMode, MultiThreaded, ReadOptions, WriteBatch};
-use trireme_state::{FIRST_LEVEL, Level, Pairs, StateError, View};
+use trireme_state::{FIRST_LEVEL, Level, View};
 
 use crate::engine::{Checkpoint, Column, Done, Engine, Incoming, Write};
 use crate::machine::{APPLIED, snapshot};
@@ -28,7 +32,9 @@ use checkpoint::RocksCheckpoint;
 use label::{Closed, DAMAGED, Label};
 use lock::Lock;
 use options::{count_nothing, family_options, level_options, options, write_buffer_bytes};
+use sync_marker::{COUNTER_KEY, SyncMarker, Synced};
 use threads::{Worker, Writer};
+use view::{RocksView, Unreadable};
 use way_back::WayBack;
 
 type Database = DBWithThreadMode<MultiThreaded>;
@@ -56,6 +62,8 @@ pub struct RocksEngine {
 
 pub(crate) struct Inner {
     directory: PathBuf,
+    /// Started once the store has passed its checks, so that a rejected store stays unchanged.
+    sync_marker: OnceLock<SyncMarker>,
     database: Database,
     /// Given up when the database is closed.
     _lock: Arc<Lock>,
@@ -78,6 +86,8 @@ pub struct Owner {
     pub member: bool,
     /// The greatest level that this program can read.
     pub level: Level,
+    /// Open the store even if it has lost synced writes. Only for disaster recovery, when no intact copy is left.
+    pub accept_data_loss: bool,
 }
 
 impl Owner {
@@ -88,6 +98,7 @@ impl Owner {
             cluster: None,
             member: false,
             level: trireme_state::LEVEL,
+            accept_data_loss: false,
         }
     }
 }
@@ -150,11 +161,22 @@ impl RocksEngine {
                 "the cluster counts on this server, and its store is empty",
             ));
         }
+        let synced = match owner.accept_data_loss {
+            true => Synced::default(),
+            false => Synced::read(directory)?,
+        };
+        if !new && !owner.accept_data_loss {
+            verify::files(&path, &synced)?;
+        }
         let way_back = match new {
             true => None,
             false => Some(WayBack::keep(directory, &path)?),
         };
         let opened = RocksEngine::recover(directory, &path, owner, label.is_some(), lock.clone());
+        let opened = opened.and_then(|(engine, reach)| {
+            verify::content(&engine.inner, &synced)?;
+            Ok((engine, reach))
+        });
         let (engine, reach) = match (opened, way_back) {
             (Ok(opened), way_back) => {
                 way_back.map_or(Ok(()), WayBack::forget)?;
@@ -166,6 +188,8 @@ impl RocksEngine {
             }
         };
         let inner = &engine.inner;
+        let marker = SyncMarker::start(directory, &path, inner.stored_sync_counter()?)?;
+        inner.sync_marker.get_or_init(|| marker);
         *locked(&inner.current) = newest_checkpoint(directory, reach.purged)?;
         inner.raise(reach.level)?;
         if let Some(purged) = reach.purged {
@@ -199,18 +223,13 @@ impl RocksEngine {
                 names.push(name.to_owned());
             }
         }
-        let families = names.iter().map(|name| {
-            let options = match name.strip_prefix(LEVEL_PREFIX) {
-                Some(level) => level_options(level),
-                None => family_options(column_of(name), write_buffer_bytes),
-            };
-            ColumnFamilyDescriptor::new(name, options)
-        });
+        let families = descriptors(&names, write_buffer_bytes);
         let database = Database::open_cf_descriptors(&options, path, families).map_err(unopened)?;
         let state_family = choose_state_family(&database, &names, write_buffer_bytes)?;
         let never_installed = state_family == format!("{STATE_PREFIX}0");
         let inner = Arc::new(Inner {
             directory: directory.to_owned(),
+            sync_marker: OnceLock::new(),
             database,
             _lock: lock,
             closed: RwLock::default(),
@@ -247,6 +266,17 @@ impl RocksEngine {
         }
         Ok((engine, reach))
     }
+}
+
+fn descriptors(names: &[String], write_buffer_bytes: usize) -> Vec<ColumnFamilyDescriptor> {
+    let descriptor = |name: &String| {
+        let options = match name.strip_prefix(LEVEL_PREFIX) {
+            Some(level) => level_options(level),
+            None => family_options(column_of(name), write_buffer_bytes),
+        };
+        ColumnFamilyDescriptor::new(name, options)
+    };
+    names.iter().map(descriptor).collect()
 }
 
 /// The checkpoint for other servers, unless it is damaged: then it is made again from the state.
@@ -414,6 +444,33 @@ impl Inner {
         written
     }
 
+    /// Converts the error of a read. After a checksum mismatch every write fails, which stops the replica: it must not
+    /// vote or acknowledge entries with a store that has lost data.
+    fn read_failed(&self, error: rocksdb::Error) -> io::Error {
+        if error.kind() == rocksdb::ErrorKind::Corruption {
+            let mut closed = self.closed.write().unwrap_or_else(|p| p.into_inner());
+            closed.get_or_insert_with(|| refused(&error).to_string());
+        }
+        failed(error)
+    }
+
+    /// Returns the number of the last group commit in the database; 0 if only earlier releases have written to it.
+    fn stored_sync_counter(&self) -> io::Result<u64> {
+        let stored = self.database.get_cf(&self.named(META)?, COUNTER_KEY);
+        let Some(bytes) = stored.map_err(unopened)? else {
+            return Ok(0);
+        };
+        let counter = bytes.try_into().map(u64::from_be_bytes);
+        counter.map_err(|_| refused("the sync counter is malformed"))
+    }
+
+    /// Syncs the write-ahead log, which contains the group commit with this number, and records that in the sync marker.
+    fn sync_commit(&self, counter: u64) -> io::Result<()> {
+        self.sync_now()?;
+        let marker = self.sync_marker.get();
+        self.end_if_failed(marker.map_or(Ok(()), |marker| marker.advance(counter)))
+    }
+
     /// Says on the disk that the store is of this level at least.
     fn raise(&self, level: Level) -> io::Result<()> {
         let before = Label::read(&self.directory)?;
@@ -528,7 +585,7 @@ impl Engine for RocksEngine {
             .inner
             .database
             .get_pinned_cf(&family, key)
-            .map_err(failed)?;
+            .map_err(|error| self.inner.read_failed(error))?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
@@ -550,7 +607,9 @@ impl Engine for RocksEngine {
             }
             iterator.next();
         }
-        iterator.status().map_err(failed)
+        iterator
+            .status()
+            .map_err(|error| self.inner.read_failed(error))
     }
 
     fn last(&self, column: Column) -> io::Result<Option<(Bytes, Bytes)>> {
@@ -560,7 +619,9 @@ impl Engine for RocksEngine {
         let last = iterator
             .item()
             .map(|(key, value)| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-        iterator.status().map_err(failed)?;
+        iterator
+            .status()
+            .map_err(|error| self.inner.read_failed(error))?;
         Ok(last)
     }
 
@@ -575,18 +636,7 @@ impl Engine for RocksEngine {
     fn with_state(&self, read: &mut dyn FnMut(&dyn View)) {
         count_nothing();
         match self.inner.family(Column::State) {
-            Ok(family) => {
-                let database = &self.inner.database;
-                let snapshot = database.snapshot();
-                let mut options = ReadOptions::default();
-                options.set_snapshot(&snapshot);
-                read(&RocksView {
-                    database,
-                    snapshot: &snapshot,
-                    options,
-                    family,
-                });
-            }
+            Ok(family) => RocksView::lend(&self.inner, family, read),
             Err(error) => read(&Unreadable(error.to_string())),
         }
     }
@@ -636,74 +686,5 @@ impl Engine for RocksEngine {
 
     fn free_bytes(&self) -> io::Result<u64> {
         free_bytes(&self.inner.directory)
-    }
-}
-
-struct RocksView<'a> {
-    database: &'a Database,
-    snapshot: &'a rocksdb::SnapshotWithThreadMode<'a, Database>,
-    /// Names the snapshot; made once, for point reads are many.
-    options: ReadOptions,
-    family: Family<'a>,
-}
-
-fn unreadable(error: rocksdb::Error) -> StateError {
-    StateError::Storage(error.into_string())
-}
-
-impl View for RocksView<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StateError> {
-        let found = self
-            .database
-            .get_pinned_cf_opt(&self.family, key, &self.options)
-            .map_err(unreadable)?;
-        Ok(found.map(|value| Bytes::copy_from_slice(&value)))
-    }
-
-    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> Pairs<'a> {
-        let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound(end);
-        let mut iterator = self.snapshot.raw_iterator_cf_opt(&self.family, options);
-        iterator.seek(start);
-        let mut over = false;
-        Box::new(std::iter::from_fn(move || {
-            if over {
-                return None;
-            }
-            if let Some((key, value)) = iterator.item() {
-                let pair = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
-                iterator.next();
-                return Some(Ok(pair));
-            }
-            over = true;
-            iterator.status().err().map(|error| Err(unreadable(error)))
-        }))
-    }
-
-    fn count(&self, start: &[u8], end: &[u8]) -> Result<u64, StateError> {
-        let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound(end);
-        let mut iterator = self.snapshot.raw_iterator_cf_opt(&self.family, options);
-        iterator.seek(start);
-        let mut count = 0;
-        while iterator.valid() {
-            count += 1;
-            iterator.next();
-        }
-        iterator.status().map_err(unreadable)?;
-        Ok(count)
-    }
-}
-
-/// Stands in for a state column that is gone, so that the reader hears of it.
-struct Unreadable(String);
-
-impl View for Unreadable {
-    fn get(&self, _key: &[u8]) -> Result<Option<Bytes>, StateError> {
-        Err(StateError::Storage(self.0.clone()))
-    }
-
-    fn scan<'a>(&'a self, _start: &[u8], _end: &[u8]) -> Pairs<'a> {
-        Box::new(std::iter::once(Err(StateError::Storage(self.0.clone()))))
     }
 }

@@ -17,7 +17,7 @@ use crate::agreement::Release;
 use crate::dial::{PeerStream, buffered};
 use crate::entry::Types;
 use crate::link::{ADDRESSEE, FORMS, MAX_MESSAGE_BYTES, REFUSED};
-use crate::machine::Snapshot;
+use crate::machine::snapshot;
 use crate::message::{ChangeMessage, ProposeMessage, SnapshotHeader, VoteMessage, parse, payload};
 use crate::replica::Core;
 
@@ -168,10 +168,13 @@ impl Raft for RaftService {
                 .write(&chunk.file, chunk.offset, &chunk.data)
                 .map_err(internal)?;
         }
-        let snapshot = Snapshot {
-            meta: header.meta,
-            snapshot: incoming.finish().map_err(internal)?,
-        };
+        let snapshot = incoming.finish().and_then(snapshot).map_err(internal)?;
+        // Files that lost their end on the leader's disk open as an earlier state, which must not be installed as a later one.
+        if snapshot.meta.last_log_id != header.meta.last_log_id {
+            let why = "the received snapshot does not contain the state that the leader announced";
+            tracing::warn!("{why}");
+            return Err(Status::data_loss(why));
+        }
         let installed = self
             .core
             .raft

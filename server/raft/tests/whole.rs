@@ -63,12 +63,12 @@ fn cuts(bytes: usize) -> Vec<usize> {
     }
 }
 
-/// What a store can do without: RocksDB's notes, and the copy for other servers.
+/// What a store can do without: RocksDB's notes, the sync marker, and the copy for other servers.
 fn can_be_missed(path: &Path) -> bool {
     let name = path.file_name().unwrap().to_str().unwrap();
     let note = name.starts_with("OPTIONS") || name.starts_with("LOG");
     let copy = path.to_str().unwrap().contains("/snapshot-");
-    note || copy || matches!(name, "IDENTITY" | "LOCK")
+    note || copy || matches!(name, "IDENTITY" | "LOCK" | "synced")
 }
 
 /// Cuts every file of a store in many places. It is refused, and then left as it was; or else what it holds is a

@@ -41,11 +41,12 @@ pub fn survivor(data: &Path) -> Result<(Identity, Survivor)> {
 
 /// Makes the server in `data`, which is stopped, the only one of its cluster. Clients, nodes and tokens stay as they are; the
 /// servers that were lost can no longer speak to it, nor it to them.
-pub fn recover(data: &Path) -> Result<(Identity, Survivor)> {
+pub fn recover(data: &Path, accept_data_loss: bool) -> Result<(Identity, Survivor)> {
     let (directory, mut identity) = open(data)?;
     let store = directory.store();
     let owner = Owner {
         member: true,
+        accept_data_loss,
         ..Owner::new(identity.id)
     };
     let member = identity.as_member();

@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use rocksdb::{AsColumnFamilyRef, IngestExternalFileOptions, Options, SstFileWriter};
 
 use super::{
-    Database, LEVEL_PREFIX, META, STATE_FAMILY_KEY, STATE_PREFIX, failed, locked, missing,
+    Database, LEVEL_PREFIX, META, STATE_FAMILY_KEY, STATE_PREFIX, failed, locked, missing, wal,
 };
 use crate::engine::{Checkpoint, Incoming};
 
@@ -111,6 +111,10 @@ impl RocksCheckpoint {
             return Ok(open.clone());
         }
         let path = locked(&self.path).clone();
+        if let Some(corruption) = wal::find_corruption(&path)? {
+            let why = format!("snapshot {}: {corruption}", path.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        }
         let options = Options::default();
         let mut names = Database::list_cf(&options, &path).map_err(failed)?;
         // It holds nothing, and has an order of its own.

@@ -40,9 +40,9 @@ pub struct Label {
 /// What an orderly end left.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Closed {
-    manifest: String,
+    pub manifest: String,
     /// Sizes in bytes of the manifest and the logs. The manifest holds those of all other files, and RocksDB compares them.
-    files: BTreeMap<String, u64>,
+    pub files: BTreeMap<String, u64>,
 }
 
 fn refused(why: String) -> io::Error {
@@ -104,6 +104,7 @@ impl Label {
         }
         self.closed
             .as_ref()
+            .filter(|_| !owner.accept_data_loss)
             .map_or(Ok(()), |closed| closed.compare(database))
     }
 }
@@ -146,10 +147,11 @@ impl Closed {
 
 /// What helps where a store is damaged.
 pub const DAMAGED: &str = "the store is damaged; take this server out of the cluster (`trireme member remove`), and let it \
-                           join again with an empty data directory";
+                           join again with an empty data directory; if no other server has an intact copy, restore \
+                           a backup (`trireme backup restore`) or see `trireme recover --help`";
 
 /// Name of the manifest in use.
-fn current(database: &Path) -> io::Result<String> {
+pub fn current(database: &Path) -> io::Result<String> {
     let text = match std::fs::read_to_string(database.join(CURRENT)) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {

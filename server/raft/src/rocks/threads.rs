@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 
-use super::{Inner, locked};
+use super::{COUNTER_KEY, Inner, locked};
 use crate::engine::{Column, Done, Write};
 
 /// Writes what is queued: all of it in one batch with one sync, then the callbacks.
@@ -55,9 +55,10 @@ impl Writer {
     pub(super) fn start(inner: Arc<Inner>) -> io::Result<Writer> {
         let queue = Arc::new(Queue::default());
         let (shared, writing) = (queue.clone(), inner.clone());
+        let counter = inner.stored_sync_counter()?;
         let thread = std::thread::Builder::new()
             .name("log-writer".into())
-            .spawn(move || write_until_closed(&shared, &writing))?;
+            .spawn(move || write_until_closed(&shared, &writing, counter))?;
         Ok(Writer {
             inner,
             queue,
@@ -104,7 +105,8 @@ fn again(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }
 
-fn write_until_closed(queue: &Queue, inner: &Inner) {
+/// `counter` is the number of the last group commit; see [`sync_marker`](super::sync_marker).
+fn write_until_closed(queue: &Queue, inner: &Inner, mut counter: u64) {
     loop {
         {
             let mut waiting = locked(&queue.waiting);
@@ -120,21 +122,26 @@ fn write_until_closed(queue: &Queue, inner: &Inner) {
         }
         let turn = locked(&queue.turn);
         let Waiting {
-            writes,
+            mut writes,
             failed,
             purged,
             done,
             ..
         } = locked(&queue.waiting).take();
+        counter += 1;
+        writes.push(Write::Put {
+            column: Column::Meta,
+            key: Bytes::from_static(COUNTER_KEY),
+            value: Bytes::copy_from_slice(&counter.to_be_bytes()),
+        });
         let written = match failed {
             Some(error) => Err(error),
-            None if writes.is_empty() => Ok(()),
             None => inner.write(writes),
         };
         drop(turn);
         // Not one synced write: RocksDB would make writes that come meanwhile, those of applying,
         // wait for the disk too.
-        let result = written.and_then(|()| inner.sync_now());
+        let result = written.and_then(|()| inner.sync_commit(counter));
         for done in done {
             done(result.as_ref().map_err(again).copied());
         }

@@ -1,0 +1,190 @@
+//! The sync marker: a record, outside the database, of how much of the database has been synced.
+//!
+//! A write-ahead log (WAL) that lost its end looks exactly like one whose end was never synced, so the database alone cannot
+//! show that acknowledged data is missing. The file `synced` next to it holds two lower bounds:
+//!
+//! - **The sync counter.** Every group commit stores the next number in the database. After the WAL is synced, and before the
+//!   writes are acknowledged, the number is written to the marker. A recovered database with a lower number has lost data.
+//! - **The sizes of the WAL files and the manifest.** They reveal the loss of an older file, which leaves the counter intact.
+//!
+//! The marker is never ahead of the disk, so it never rejects a store that only lost unsynced writes. Syncing it with every
+//! commit would double the commit latency; a background thread does so within [`FLUSH_INTERVAL`]. It is therefore exact after
+//! a process crash, and can lag by that interval after a power loss, where [WAL verification](super::wal) still applies.
+//!
+//! Earlier releases ignore both the file and the counter. A missing or corrupt marker is rebuilt.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::label::Closed as FileSizes;
+
+/// The key of the sync counter in the meta column. Its value is a big-endian `u64`.
+pub(super) const COUNTER_KEY: &[u8] = b"sync_counter";
+
+const NAME: &str = "synced";
+/// The two records are overwritten in place, which works on a full disk. Each starts in a sector of its own.
+const COUNTER_OFFSET: usize = 0;
+const SIZES_OFFSET: usize = 512;
+/// Two additional syncs a second do not affect commit latency.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The content of a marker. A record that is missing or corrupt is `None`.
+#[derive(Default)]
+pub(super) struct Synced {
+    pub counter: Option<u64>,
+    pub sizes: Option<FileSizes>,
+}
+
+impl Synced {
+    pub fn read(directory: &Path) -> io::Result<Synced> {
+        let bytes = match std::fs::read(directory.join(NAME)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Synced::default()),
+            result => result?,
+        };
+        let synced = Synced {
+            counter: read_record(&bytes, COUNTER_OFFSET),
+            sizes: read_record(&bytes, SIZES_OFFSET),
+        };
+        if synced.counter.is_none() || synced.sizes.is_none() {
+            tracing::warn!(
+                file = %directory.join(NAME).display(),
+                "the sync marker is corrupt; verifying the store without it"
+            );
+        }
+        Ok(synced)
+    }
+}
+
+/// A record is the CRC-32C and the length of its payload, both little-endian `u32`, and the payload as JSON.
+fn read_record<T: DeserializeOwned>(bytes: &[u8], offset: usize) -> Option<T> {
+    let (checksum, rest) = bytes.get(offset..)?.split_first_chunk()?;
+    let (length, rest) = rest.split_first_chunk()?;
+    let payload = rest.get(..u32::from_le_bytes(*length) as usize)?;
+    let is_intact = crc32c::crc32c(payload) == u32::from_le_bytes(*checksum);
+    serde_json::from_slice(payload).ok().filter(|_| is_intact)
+}
+
+fn write_record(file: &File, offset: usize, value: &impl Serialize) -> io::Result<()> {
+    let payload = serde_json::to_vec(value)?;
+    let checksum = crc32c::crc32c(&payload).to_le_bytes();
+    let length = (payload.len() as u32).to_le_bytes();
+    file.write_all_at(&[&checksum[..], &length, &payload].concat(), offset as u64)
+}
+
+/// Keeps the marker of an open store up to date.
+pub(super) struct SyncMarker {
+    file: Arc<File>,
+    /// Wakes the flusher. Dropping both senders stops it.
+    signals: Option<(mpsc::SyncSender<()>, mpsc::Sender<()>)>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl SyncMarker {
+    /// Resets the marker to a database that has just been recovered and verified.
+    pub fn start(directory: &Path, database: &Path, counter: u64) -> io::Result<SyncMarker> {
+        let mut options = File::options();
+        options.write(true).create(true).truncate(false);
+        let file = Arc::new(options.open(directory.join(NAME))?);
+        write_record(&file, COUNTER_OFFSET, &counter)?;
+        let mut flusher = Flusher {
+            file: file.clone(),
+            database: database.to_owned(),
+            recorded: BTreeMap::new(),
+        };
+        flusher.flush()?;
+        File::open(directory)?.sync_all()?;
+        let (wake, woken) = mpsc::sync_channel(1);
+        let (stop, stopped) = mpsc::channel();
+        let thread = std::thread::Builder::new()
+            .name("sync-marker".into())
+            .spawn(move || flusher.run(&woken, &stopped))?;
+        Ok(SyncMarker {
+            file,
+            signals: Some((wake, stop)),
+            thread: Some(thread),
+        })
+    }
+
+    /// Records that the group commit with this number is durable.
+    pub fn advance(&self, counter: u64) -> io::Result<()> {
+        write_record(&self.file, COUNTER_OFFSET, &counter)?;
+        if let Some((wake, _)) = &self.signals {
+            // A full channel means that a flush is already pending.
+            wake.try_send(()).ok();
+        }
+        Ok(())
+    }
+}
+
+impl Drop for SyncMarker {
+    fn drop(&mut self) {
+        self.signals.take();
+        if let Some(thread) = self.thread.take() {
+            thread.join().ok();
+        }
+    }
+}
+
+struct Flusher {
+    file: Arc<File>,
+    database: PathBuf,
+    /// The file sizes in the marker, with zero for the active WAL.
+    recorded: BTreeMap<String, u64>,
+}
+
+impl Flusher {
+    fn run(mut self, woken: &mpsc::Receiver<()>, stopped: &mpsc::Receiver<()>) {
+        while woken.recv().is_ok() {
+            // Returns early when the store closes.
+            stopped.recv_timeout(FLUSH_INTERVAL).ok();
+            // This flush also covers the commits during the wait.
+            woken.try_recv().ok();
+            // After a failure the marker remains a valid lower bound.
+            match self.flush() {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    tracing::warn!(%error, "failed to update the sync marker");
+                }
+                // RocksDB deleted an obsolete file during the update; the next flush catches up.
+                Err(_) | Ok(()) => {}
+            }
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let recorded = self.record_sizes();
+        self.file.sync_data()?;
+        recorded
+    }
+
+    fn record_sizes(&mut self) -> io::Result<()> {
+        let sizes = FileSizes::look(&self.database)?;
+        // The counter covers the active WAL, so its growth alone needs no new record.
+        let mut current = sizes.files.clone();
+        let wals = current
+            .iter_mut()
+            .filter(|(name, _)| name.ends_with(".log"));
+        if let Some((_, size)) = wals.max_by_key(|(name, _)| name.len()) {
+            *size = 0;
+        }
+        if current == self.recorded {
+            return Ok(());
+        }
+        // A size is a lower bound only once that many bytes are durable.
+        for name in sizes.files.keys() {
+            File::open(self.database.join(name))?.sync_data()?;
+        }
+        File::open(&self.database)?.sync_all()?;
+        write_record(&self.file, SIZES_OFFSET, &sizes)?;
+        self.recorded = current;
+        Ok(())
+    }
+}

@@ -1,0 +1,89 @@
+//! Start-up checks that a store still contains everything that it has synced.
+//!
+//! A server that has forgotten a vote or an acknowledged entry can elect a leader that lacks committed writes. It must
+//! therefore refuse to start.
+
+use std::io;
+use std::path::Path;
+
+use rocksdb::ReadOptions;
+
+use super::label::{Closed as FileSizes, current};
+use super::options::options;
+use super::sync_marker::Synced;
+use super::{Database, Inner, descriptors, refused, unopened, wal};
+use crate::engine::Column;
+
+/// Checks the files before RocksDB recovers, and thereby rewrites, them.
+pub(super) fn files(database: &Path, synced: &Synced) -> io::Result<()> {
+    if let Some(corruption) = wal::find_corruption(database)? {
+        return Err(refused(corruption));
+    }
+    match &synced.sizes {
+        // Every open starts a new manifest. With another one, the sizes are from before the last recovery.
+        Some(sizes) if sizes.manifest == current(database)? => file_sizes(database, sizes),
+        _ => Ok(()),
+    }
+}
+
+fn file_sizes(database: &Path, sizes: &FileSizes) -> io::Result<()> {
+    let mut newest_missing = None;
+    for (name, synced) in &sizes.files {
+        match std::fs::metadata(database.join(name)) {
+            Ok(file) if file.len() >= *synced => {}
+            Ok(file) => {
+                let size = file.len();
+                let loss = format!("db/{name} has {size} bytes, but {synced} were synced");
+                return Err(refused(loss));
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let number = name.strip_suffix(".log").and_then(|it| it.parse().ok());
+                newest_missing = newest_missing.max(Some((number.unwrap_or(u64::MAX), name)));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    match newest_missing {
+        // RocksDB itself deletes a WAL once its content is in SST files.
+        Some((number, name)) if number == u64::MAX || number >= oldest_needed_wal(database)? => {
+            Err(refused(format!("db/{name} is missing")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the number of the oldest WAL that the manifest requires for recovery.
+fn oldest_needed_wal(path: &Path) -> io::Result<u64> {
+    const PROPERTY: &str = "rocksdb.min-log-number-to-keep";
+    let options = options();
+    let names = Database::list_cf(&options, path).map_err(unopened)?;
+    let families = descriptors(&names, 0);
+    let database = Database::open_cf_descriptors_read_only(&options, path, families, false);
+    let number = database.map_err(unopened)?.property_int_value(PROPERTY);
+    let number = number.map_err(unopened)?;
+    number.ok_or_else(|| io::Error::other(format!("RocksDB does not report {PROPERTY}")))
+}
+
+/// Checks the recovered database against the sync counter, and verifies the checksum of every block.
+pub(super) fn content(store: &Inner, synced: &Synced) -> io::Result<()> {
+    let lost = synced.counter.unwrap_or(0);
+    let lost = lost.saturating_sub(store.stored_sync_counter()?);
+    if lost > 0 {
+        return Err(refused(format!(
+            "the write-ahead log in db/ has lost its last {lost} synced commits"
+        )));
+    }
+    // `examine` reads the log column.
+    for column in [Column::Meta, Column::State] {
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        let family = store.family(column)?;
+        let mut iterator = store.database.raw_iterator_cf_opt(&family, options);
+        iterator.seek_to_first();
+        while iterator.valid() {
+            iterator.next();
+        }
+        iterator.status().map_err(unopened)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,277 @@
+//! A store that has lost synced data is rejected and left unchanged; one that has only a torn write opens.
+
+mod fleet;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use fleet::recorded::{FIRST, Recorded, SECOND};
+use tempfile::TempDir;
+use trireme_raft::engine::{Column, Engine, Write};
+use trireme_raft::rocks::{Owner, RocksEngine};
+
+/// The files of a store, by relative path.
+type Image = BTreeMap<PathBuf, Vec<u8>>;
+
+fn image_of(store: &Path) -> Image {
+    let entries = [store.to_owned(), store.join("db")].map(|it| std::fs::read_dir(it).unwrap());
+    let paths = entries
+        .into_iter()
+        .flatten()
+        .map(|entry| entry.unwrap().path());
+    let read = |path: PathBuf| {
+        Some((
+            path.strip_prefix(store).ok()?.into(),
+            std::fs::read(&path).ok()?,
+        ))
+    };
+    paths.filter_map(read).collect()
+}
+
+fn restore(image: &Image) -> TempDir {
+    let store = TempDir::new().unwrap();
+    std::fs::create_dir(store.path().join("db")).unwrap();
+    for (path, bytes) in image {
+        std::fs::write(store.path().join(path), bytes).unwrap();
+    }
+    store
+}
+
+fn files_with(image: &Image, part: &str) -> Vec<PathBuf> {
+    let paths = image
+        .keys()
+        .filter(|path| path.to_str().unwrap().contains(part));
+    paths.cloned().collect()
+}
+
+fn key(number: usize) -> Bytes {
+    format!("test/{number:04}").into()
+}
+
+fn persist(engine: &RocksEngine, column: Column, number: usize, bytes: usize) -> io::Result<()> {
+    let value = (0..bytes).map(|index| (index % 251 + 1) as u8).collect();
+    let (key, (done, result)) = (key(number), mpsc::channel());
+    let put = Write::Put { column, key, value };
+    engine.persist(
+        vec![put],
+        Box::new(move |result| done.send(result).unwrap()),
+    );
+    result.recv().unwrap()
+}
+
+/// Returns the store as a crash leaves it after `count` acknowledged writes of `bytes` each.
+fn crashed_after(count: usize, bytes: usize) -> Image {
+    let store = TempDir::new().unwrap();
+    let engine = RocksEngine::open(store.path(), &Owner::new(1)).unwrap();
+    for number in 0..count {
+        // The meta column is rarely flushed, so its first write keeps the oldest WAL in use.
+        let column = if number == 0 {
+            Column::Meta
+        } else {
+            Column::State
+        };
+        persist(&engine, column, number, bytes).unwrap();
+    }
+    // Without `close`, which would record an orderly shutdown.
+    drop(engine);
+    image_of(store.path())
+}
+
+/// Opens a copy of the image and returns how many writes it contains. A rejected copy must be unchanged.
+fn open_as(image: &Image, owner: &Owner) -> Result<usize, String> {
+    let store = restore(image);
+    let engine = RocksEngine::open(store.path(), owner).map_err(|error| {
+        assert!(image_of(store.path()) == *image, "changed after: {error}");
+        error.to_string()
+    })?;
+    let mut count = 0;
+    for column in [Column::Meta, Column::State] {
+        let mut visit = |_: &[u8], _: &[u8]| {
+            count += 1;
+            true
+        };
+        engine.scan(column, b"test/", b"test0", &mut visit).unwrap();
+    }
+    Ok(count)
+}
+
+fn open_after(
+    image: &Image,
+    file: &Path,
+    damage: impl FnOnce(&mut Vec<u8>),
+) -> Result<usize, String> {
+    let mut image = image.clone();
+    damage(image.get_mut(file).unwrap());
+    open_as(&image, &Owner::new(1))
+}
+
+#[track_caller]
+fn assert_rejected(result: Result<usize, String>, case: impl std::fmt::Debug) {
+    let is_rejected = result
+        .as_ref()
+        .is_err_and(|error| error.contains("the store is damaged"));
+    assert!(is_rejected, "{case:?}: {result:?}");
+}
+
+#[test]
+fn damage_to_synced_records_is_rejected() {
+    let image = crashed_after(8, 100);
+    assert_eq!(open_as(&image, &Owner::new(1)), Ok(8));
+    let wal = &files_with(&image, ".log")[0];
+    let length = image[wal].len();
+    // All records have the same size, so this includes every record boundary and the last record.
+    let boundaries = (0..8).map(|record| record * length / 8);
+    for offset in boundaries
+        .chain((0..length).step_by(67))
+        .chain([length - 1])
+    {
+        assert_rejected(
+            open_after(&image, wal, |it| it[offset] ^= 1),
+            ("flip", offset),
+        );
+        assert_rejected(
+            open_after(&image, wal, |it| it.truncate(offset)),
+            ("cut", offset),
+        );
+    }
+    assert_rejected(open_after(&image, wal, |it| it[512..1024].fill(0)), "zeros");
+}
+
+#[test]
+fn a_torn_unsynced_tail_is_discarded() {
+    let (image, later) = (crashed_after(8, 100), crashed_after(9, 100));
+    let wal = &files_with(&image, ".log")[0];
+    let record = &later[wal][image[wal].len()..];
+    let half = &record[..record.len() / 2];
+    let padded = [half, &[0; 4096]].concat();
+    for tail in [&record[..3], half, &padded, &[0; 4096], &[0xA5; 300]] {
+        assert_eq!(open_after(&image, wal, |it| it.extend(tail)), Ok(8));
+    }
+    // Synced, and the crash came before the marker was written.
+    assert_eq!(open_after(&image, wal, |it| it.extend(record)), Ok(9));
+}
+
+#[test]
+fn a_corrupt_or_missing_marker_does_not_reject_an_intact_store() {
+    let mut image = crashed_after(3, 100);
+    let marker = Path::new("synced");
+    for offset in [0, 4, 8, 512, 530] {
+        assert_eq!(open_after(&image, marker, |it| it[offset] ^= 4), Ok(3));
+    }
+    image.remove(marker).unwrap();
+    assert_eq!(open_as(&image, &Owner::new(1)), Ok(3));
+}
+
+#[test]
+fn the_loss_of_any_file_or_block_is_rejected() {
+    const WRITES: usize = 22;
+    let image = crashed_after(WRITES, 256 << 10);
+    assert_eq!(open_as(&image, &Owner::new(1)), Ok(WRITES));
+    let wals = files_with(&image, ".log");
+    assert!(wals.len() > 1, "{wals:?}");
+    for file in [wals, files_with(&image, "MANIFEST")].concat() {
+        let length = image[&file].len();
+        assert_rejected(open_after(&image, &file, |it| it[length / 2] ^= 1), &file);
+        assert_rejected(open_after(&image, &file, Vec::clear), &file);
+        let mut without = image.clone();
+        without.remove(&file);
+        assert!(open_as(&without, &Owner::new(1)).is_err(), "{file:?}");
+    }
+}
+
+/// Returns a store whose only writes are in SST files, and the largest of those.
+fn flushed() -> (TempDir, PathBuf) {
+    let store = restore(&crashed_after(20, 20_000));
+    drop(RocksEngine::open(store.path(), &Owner::new(1)).unwrap());
+    let image = image_of(store.path());
+    let largest = files_with(&image, ".sst")
+        .into_iter()
+        .max_by_key(|it| image[it].len());
+    (store, largest.unwrap())
+}
+
+#[test]
+fn a_corrupt_sst_block_is_rejected_at_start() {
+    let (store, sst) = flushed();
+    let image = image_of(store.path());
+    assert_eq!(open_as(&image, &Owner::new(1)), Ok(20));
+    let middle = image[&sst].len() / 2;
+    assert_rejected(open_after(&image, &sst, |it| it[middle] ^= 1), &sst);
+}
+
+#[test]
+fn corruption_found_by_a_read_stops_all_writes() {
+    let (store, sst) = flushed();
+    let engine = RocksEngine::open(store.path(), &Owner::new(1)).unwrap();
+    persist(&engine, Column::State, 99, 1).unwrap();
+    let sst = store.path().join(sst);
+    let mut bytes = std::fs::read(&sst).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    std::fs::write(&sst, bytes).unwrap();
+    assert!((1..20).any(|number| engine.get(Column::State, &key(number)).is_err()));
+    let error = persist(&engine, Column::Meta, 100, 1).unwrap_err();
+    assert!(
+        error.to_string().contains("the store is damaged"),
+        "{error}"
+    );
+}
+
+/// A crash can come between RocksDB's deletion of a WAL and the next update of the marker.
+#[test]
+fn a_wal_that_rocksdb_deleted_is_not_a_loss() {
+    let store = TempDir::new().unwrap();
+    let engine = RocksEngine::open(store.path(), &Owner::new(1)).unwrap();
+    let before = image_of(store.path());
+    persist(&engine, Column::State, 0, 100).unwrap();
+    // A checkpoint flushes every column.
+    let (done, result) = mpsc::channel();
+    engine.checkpoint(Box::new(move |made| done.send(made.map(drop)).unwrap()));
+    result.recv().unwrap().unwrap();
+    let wal = store.path().join(&files_with(&before, ".log")[0]);
+    let deadline = Instant::now() + fleet::LIMIT;
+    while wal.exists() {
+        assert!(Instant::now() < deadline, "{wal:?} is never deleted");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    drop(engine);
+    let marker = Path::new("synced");
+    let stale = |it: &mut Vec<u8>| it.clone_from(&before[marker]);
+    assert_eq!(open_after(&image_of(store.path()), marker, stale), Ok(1));
+}
+
+#[test]
+fn a_bit_flip_in_the_wal_of_a_release_is_rejected() {
+    for commit in [FIRST, SECOND] {
+        let recorded = Recorded::unpack(commit);
+        let mut image = image_of(&recorded.store("server-2"));
+        let wal = files_with(&image, ".log").pop().unwrap();
+        let wal = image.get_mut(&wal).unwrap();
+        let middle = wal.len() / 2;
+        wal[middle] ^= 1;
+        assert_rejected(
+            open_as(&image, &Owner::new(recorded.ids["server-2"])),
+            commit,
+        );
+    }
+}
+
+#[test]
+fn disaster_recovery_can_accept_the_loss() {
+    let mut image = crashed_after(8, 100);
+    let wal = files_with(&image, ".log").remove(0);
+    let wal = image.get_mut(&wal).unwrap();
+    let sixth_record = wal.len() / 8 * 5 + 20;
+    wal[sixth_record] ^= 1;
+    let store = restore(&image);
+    let owner = Owner {
+        accept_data_loss: true,
+        ..Owner::new(1)
+    };
+    drop(RocksEngine::open(store.path(), &owner).unwrap());
+    assert_eq!(open_as(&image_of(store.path()), &Owner::new(1)), Ok(5));
+}
