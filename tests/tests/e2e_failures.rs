@@ -98,6 +98,24 @@ fn new_tokens(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Waits until the `kubernetes` Service lists every server except `dead`.
+fn api_endpoints_exclude(cluster: &Cluster, kubectl: &Kubectl, dead: Option<&str>) -> Result<()> {
+    let mut expected = Vec::new();
+    for server in ["server-1", "server-2", "server-3"] {
+        if Some(server) != dead {
+            let address = cluster.machine(server)?["address"].clone();
+            expected.push(address.as_str().context("an address")?.to_owned());
+        }
+    }
+    eventually("the API's endpoints are the live servers", STOPPED, || {
+        let addresses = "-o=jsonpath={.endpoints[*].addresses[0]}";
+        let listed = kubectl.ok(&["get", "endpointslice", "kubernetes", addresses])?;
+        ensure!(listed.trim() == expected.join(" "), "{listed}");
+        Ok(())
+    })?;
+    Ok(())
+}
+
 /// The others say once that a server is gone, and then keep quiet about it, however much is written.
 fn dead_server(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     let leader = eventually("a leader is known", PATIENCE, || cluster.leader())?.0;
@@ -216,8 +234,12 @@ fn leader_kills(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
             Ok(())
         })?;
         outages.push(killed.elapsed());
+        if round == 0 {
+            api_endpoints_exclude(cluster, kubectl, Some(&leader))?;
+        }
         cluster.start(&["--servers", "3", "--nodes", "2"])?;
     }
+    api_endpoints_exclude(cluster, kubectl, None)?;
     stop.store(true, Ordering::SeqCst);
     let acknowledged = writer
         .join()

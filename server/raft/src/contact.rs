@@ -41,13 +41,13 @@ impl Contact {
 }
 
 impl Core {
-    /// Members whose last answer is older than half of what a proposal waits, by when each has answered its leader.
+    /// Returns the peers that have not responded to this leader for half of the proposal timeout, or not at all in its term.
     pub fn silent<'a, T: openraft::Instant + 'a>(
         &self,
         answers: impl Iterator<Item = (&'a u64, &'a Option<SerdeInstant<T>>)>,
     ) -> Vec<u64> {
         let limit = self.timing.propose() / 2;
-        let is_silent = |at: &Option<SerdeInstant<T>>| at.is_some_and(|at| at.elapsed() > limit);
+        let is_silent = |at: &Option<SerdeInstant<T>>| at.is_none_or(|at| at.elapsed() > limit);
         answers
             .filter(|(id, at)| **id != self.id && is_silent(at))
             .map(|(id, _)| *id)

@@ -37,6 +37,7 @@ mod extent;
 mod form;
 mod forward;
 mod gather;
+mod heartbeat;
 mod heir;
 mod intake;
 mod link;
@@ -48,6 +49,7 @@ mod message;
 mod network;
 mod pace;
 mod propose;
+mod quorum_check;
 #[cfg(test)]
 mod recorded;
 mod replica;

@@ -74,7 +74,7 @@ pub struct ReplicaStatus {
     pub greatest_level: Level,
     /// On the leader, while all members can apply more than is agreed on.
     pub rise: Option<Rise>,
-    /// On the leader: members that have not answered it for long.
+    /// On the leader: members that have not responded recently, or not yet in this term.
     pub silent: Vec<u64>,
     /// On the leader: how far each other member's log is known to match, by id.
     pub matched: BTreeMap<u64, u64>,

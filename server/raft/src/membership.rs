@@ -125,6 +125,9 @@ impl Core {
                     })
                 }
                 ChangeMessage::Promote { id } => {
+                    if let Err(failure) = self.wait_until_caught_up(id).await {
+                        return failure;
+                    }
                     let voters = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
                     answer(self.raft.change_membership(voters, true).await)
                 }
@@ -174,6 +177,9 @@ impl Core {
             }
             voters.contains(&id)
         };
+        if is_voter && let Err(rejection) = self.check_removal(id).await {
+            return rejection;
+        }
         let members = BTreeSet::from([id]);
         let change = if is_voter {
             ChangeMembers::RemoveVoters(members)

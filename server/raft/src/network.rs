@@ -16,11 +16,12 @@ use openraft::raft::{
 };
 use openraft::{AnyError, OptionalSend};
 use tonic::{Code, Status};
-use trireme_proto::raft::{Payload, SnapshotChunk};
+use trireme_proto::raft::SnapshotChunk;
 
 use crate::applied::Applied;
 use crate::entry::{Types, Vote};
 use crate::form::encode;
+use crate::heartbeat::Heartbeats;
 use crate::link::{Link, Links, Purpose, not_sent};
 use crate::machine::{Snapshot, SnapshotData};
 use crate::member::Member;
@@ -69,7 +70,8 @@ impl RaftNetworkFactory<Types> for Network {
 
     async fn new_heartbeat_client(&mut self, target: u64, member: &Member) -> PeerNetwork {
         let mut network = self.to(target, member, Purpose::Log);
-        network.heartbeats = Some(None);
+        let interval = Duration::from_millis(self.timing.heartbeat_ms);
+        network.heartbeats = Some(Heartbeats::new(network.link.clone(), interval));
         network
     }
 
@@ -82,14 +84,8 @@ pub struct PeerNetwork {
     link: Arc<Link>,
     applied: Arc<Applied>,
     timing: Timing,
-    /// For heartbeats only: the stream that they share, while it works. Each of them on a stream
-    /// of its own would be most of what an idle leader does.
-    heartbeats: Option<Option<Heartbeats>>,
-}
-
-struct Heartbeats {
-    requests: tokio::sync::mpsc::Sender<Payload>,
-    answers: tonic::Streaming<Payload>,
+    /// Set in the client that openraft uses for heartbeats only.
+    heartbeats: Option<Heartbeats>,
 }
 
 type RpcError = RPCError<Types>;
@@ -118,50 +114,6 @@ impl PeerNetwork {
                 Err(RPCError::Network(NetworkError::new(&error)))
             }
         }
-    }
-
-    /// One heartbeat and its answer. Dropped half way, it leaves no stream behind whose next answer
-    /// would be to another heartbeat.
-    async fn heartbeat(
-        &mut self,
-        request: &AppendEntriesRequest<Types>,
-        option: &RPCOption,
-    ) -> Result<StreamAppendResult<Types>, RpcError> {
-        let request = payload(request);
-        let mut stream = match self.heartbeats.as_mut().and_then(Option::take) {
-            Some(stream) => stream,
-            None => {
-                let (requests, receiver) = tokio::sync::mpsc::channel(1);
-                let requests_out = tokio_stream::wrappers::ReceiverStream::new(receiver);
-                let mut client = self.link.client();
-                let answers = self
-                    .ask(option, client.append(requests_out))
-                    .await?
-                    .into_inner();
-                Heartbeats { requests, answers }
-            }
-        };
-        let ended = || {
-            rpc_error(Status::unavailable(
-                "the peer ended the stream of heartbeats",
-            ))
-        };
-        stream.requests.send(request).await.map_err(|_| ended())?;
-        let answer = stream
-            .answers
-            .message()
-            .await
-            .map_err(rpc_error)?
-            .ok_or_else(ended)?;
-        self.link
-            .disk_full
-            .store(answer.disk_full, Ordering::Release);
-        let result: StreamAppendResult<Types> = parse(&answer).map_err(rpc_error)?;
-        // The peer ends the stream after an error.
-        if result.is_ok() {
-            self.heartbeats = Some(Some(stream));
-        }
-        Ok(result)
     }
 
     async fn vote_message(
@@ -251,8 +203,10 @@ impl RaftNetworkV2<Types> for PeerNetwork {
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };
-            if self.heartbeats.is_some() && first.entries.is_empty() {
-                let result = self.heartbeat(&first, &option).await?;
+            if let Some(heartbeats) = &mut self.heartbeats
+                && first.entries.is_empty()
+            {
+                let result = heartbeats.send(payload(&first)).await.map_err(rpc_error)?;
                 return Ok(stream::iter([Ok(result)]).boxed());
             }
             let requests = commits_after(stream::iter([first]).chain(input));

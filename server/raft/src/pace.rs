@@ -15,7 +15,12 @@ const LOOK: Duration = Duration::from_millis(HEARTBEAT_MIN_MS / 2);
 /// openraft waits a microsecond for more of the disk's answers to come: that is no look, and stays as short as it is.
 const NO_LOOK: Duration = Duration::from_micros(10);
 
-/// Tokio's runtime, but for [`sleep_until`](AsyncRuntime::sleep_until).
+/// openraft allows a heartbeat one heartbeat interval for its round trip, and has no separate setting. A peer that is
+/// further away, or slower, would never confirm a read. Its other timeouts, for votes and leader transfers, only limit how
+/// long a late response is still used, so the same minimum does not delay an election.
+const MIN_RPC_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Tokio's runtime, except for [`sleep_until`](AsyncRuntime::sleep_until) and [`timeout`](AsyncRuntime::timeout).
 #[derive(Debug)]
 pub struct Pace(TokioRuntime);
 
@@ -58,7 +63,7 @@ impl AsyncRuntime for Pace {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration, future)
+        TokioRuntime::timeout(duration.max(MIN_RPC_TIMEOUT), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

@@ -353,7 +353,10 @@ async fn a_leader_knows_who_is_silent() {
     let mut fleet = Fleet::of_three(timing).await;
     let leader = fleet.leader().await;
     let lost = (1..=3).find(|id| *id != leader).unwrap();
-    assert!(fleet.at(leader).status().silent.is_empty());
+    until(fleet.at(leader), "all have responded", |status| {
+        status.silent.is_empty()
+    })
+    .await;
     fleet.kill(lost).await;
     until(fleet.at(leader), "it is silent", |status| {
         status.silent == [lost]

@@ -17,7 +17,7 @@ use trireme_proto::v1::{
     RotateSecretsReply, RotateSecretsRequest, SecretsReply, SecretsRequest, Server, ServerStatus,
     SetAuthorityReply, SetAuthorityRequest, StatusReply, StatusRequest, join_request,
 };
-use trireme_raft::{Member, MembershipError, Replica};
+use trireme_raft::{Member, MembershipError, Replica, Role};
 
 use crate::backup;
 use crate::credentials::Credentials;
@@ -298,6 +298,16 @@ impl Cluster for ClusterService {
                     }
                 });
             servers.extend(futures_util::future::join_all(asked).await);
+            // An unreachable learner does not count towards the quorum.
+            for server in &mut servers {
+                if server
+                    .server
+                    .as_ref()
+                    .is_some_and(|it| status.learners.contains(&it.id))
+                {
+                    server.role = Role::Learner.as_str().to_owned();
+                }
+            }
             servers.push(own);
             servers.sort_by(|one, other| name(one).cmp(name(other)));
             let newest = servers.iter().map(|server| server.applied_index).max();

@@ -10,6 +10,7 @@
 //! Deliberately not here: what to do (server/decide), what an object means (model), how entries are
 //! replicated (server/raft).
 
+mod api_endpoints;
 pub mod assembly;
 mod audit;
 mod authentication;

@@ -46,8 +46,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Between looks at whether the membership has been read from the log.
 const LOG_PAUSE: Duration = Duration::from_millis(5);
-/// How often a leader looks whether the membership has changed.
-const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 /// NodePorts, as Kubernetes' default.
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
 /// A new cluster has a leader within this.
@@ -573,40 +571,9 @@ async fn lead(
             ended.clone()
         ),
         crate::identities::begin(client.clone(), replica.clone(), ended.clone()),
-        publish(replica, api.clone(), ended.clone()),
+        crate::api_endpoints::publish(replica, api.clone(), ended.clone()),
         keep_first_token(client, directory, identity.restored, ended),
     );
-}
-
-/// The endpoints of Service `kubernetes` are the members that answer.
-async fn publish(replica: Arc<Replica>, api: Arc<Api>, ended: CancellationToken) {
-    let mut published = Vec::new();
-    loop {
-        let status = replica.status();
-        let addresses: Vec<SocketAddr> = status
-            .voters
-            .iter()
-            .filter(|id| !status.silent.contains(id))
-            .filter_map(|id| status.members.get(id)?.api_address.parse().ok())
-            .collect();
-        if !published.is_empty() && api.has_lost_its_service() {
-            tracing::info!("the Service of the API was deleted, and is made again");
-            published.clear();
-            if let Err(error) = api.ensure_bootstrap().await {
-                tracing::warn!(%error, "making the Service of the API again");
-            }
-        }
-        if addresses != published {
-            match api.publish_servers(&addresses).await {
-                Ok(()) => published = addresses,
-                Err(error) => tracing::warn!(%error, "publishing the servers' addresses"),
-            }
-        }
-        tokio::select! {
-            () = tokio::time::sleep(MEMBERS_INTERVAL) => {}
-            () = ended.cancelled() => return,
-        }
-    }
 }
 
 /// Makes the first token known to all servers, once: after that, deleting its Secret revokes it.
@@ -678,7 +645,7 @@ async fn hand_over(replica: &Replica) {
     let best = status
         .voters
         .iter()
-        .filter(|id| **id != status.id)
+        .filter(|id| **id != status.id && !status.silent.contains(id))
         .max_by_key(|id| status.matched.get(id).copied().unwrap_or(0));
     let Some(to) = best.copied() else { return };
     match tokio::time::timeout(HANDOVER_TIMEOUT, replica.transfer_leader(to)).await {

@@ -3,6 +3,7 @@
 #![allow(dead_code)]
 
 pub mod recorded;
+pub mod slow_link;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 use trireme_raft::{
-    Member, Replica, ReplicaConfig, ReplicaStatus, Storage, Timing, TlsDial, serve_listener,
+    Dial, Member, Replica, ReplicaConfig, ReplicaStatus, Storage, Timing, TlsDial, serve_listener,
 };
 use trireme_state::{Command, Compare, Operation, RangeRequest, Reply, Txn, TxnReply};
 
@@ -98,6 +99,8 @@ pub struct Fleet {
     pub timing: Timing,
     pub members: BTreeMap<u64, Member>,
     pub running: BTreeMap<u64, Running>,
+    /// Applies to the servers that start after it is set.
+    pub link: Option<slow_link::SlowLink>,
     client: Arc<rustls::ClientConfig>,
     server: Arc<rustls::ServerConfig>,
 }
@@ -110,6 +113,7 @@ impl Fleet {
             timing,
             members: BTreeMap::new(),
             running: BTreeMap::new(),
+            link: None,
             client,
             server,
         }
@@ -165,10 +169,14 @@ impl Fleet {
             peer_address: address.to_string(),
             api_address: String::new(),
         });
+        let mut dial: Arc<dyn Dial> = Arc::new(TlsDial::new(self.client.clone(), None));
+        if let Some(link) = &self.link {
+            dial = link.wrap(dial);
+        }
         let config = ReplicaConfig {
             id,
             storage: Storage::Directory(self.path(id)),
-            dial: Arc::new(TlsDial::new(self.client.clone(), None)),
+            dial,
             timing: self.timing.clone(),
             free_space: None,
             cluster: None,

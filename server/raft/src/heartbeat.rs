@@ -1,0 +1,121 @@
+//! The leader's heartbeat stream to one peer.
+//!
+//! All heartbeats share one gRPC stream, because a stream for each would be most of the work of an idle leader. The stream
+//! outlives a heartbeat that times out, and the first heartbeat is sent together with the request headers. A heartbeat
+//! therefore costs one round trip, also after a pause or a reconnect.
+//!
+//! A response confirms leadership for linearizable reads, so it must never be attributed to a heartbeat that was created
+//! after its request was sent. The peer responds once to each request, in order; late responses are counted and discarded.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::TryFutureExt;
+use futures_util::stream::{BoxStream, StreamExt};
+use openraft::raft::StreamAppendResult;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use trireme_proto::raft::Payload;
+
+use crate::entry::Types;
+use crate::link::Link;
+use crate::message::parse;
+
+/// A stream with this many unanswered heartbeats, about 4 s at the default interval, is replaced.
+const MAX_UNANSWERED: usize = 64;
+
+pub struct Heartbeats {
+    link: Arc<Link>,
+    interval: Duration,
+    /// In a mutex only because the network must be `Sync`; it is never locked.
+    stream: std::sync::Mutex<Option<Stream>>,
+}
+
+struct Stream {
+    requests: mpsc::Sender<Payload>,
+    responses: BoxStream<'static, Result<Payload, Status>>,
+    unanswered: usize,
+}
+
+impl Heartbeats {
+    pub fn new(link: Arc<Link>, interval: Duration) -> Heartbeats {
+        Heartbeats {
+            link,
+            interval,
+            stream: Default::default(),
+        }
+    }
+
+    /// Sends a heartbeat and returns the peer's response. Cancel-safe.
+    pub async fn send(&mut self, request: Payload) -> Result<StreamAppendResult<Types>, Status> {
+        let slot = self.stream.get_mut().unwrap_or_else(|it| it.into_inner());
+        let stream = slot.get_or_insert_with(|| Stream::open(&self.link));
+        let result = stream.exchange(request, &self.link, self.interval).await;
+        // The peer closes the stream after it rejects a heartbeat.
+        if !matches!(result, Ok(Ok(_))) {
+            *slot = None;
+        }
+        result
+    }
+}
+
+impl Stream {
+    fn open(link: &Arc<Link>) -> Stream {
+        let (requests, queued) = mpsc::channel(MAX_UNANSWERED);
+        let mut client = link.client();
+        let call = async move {
+            let response = client.append(ReceiverStream::new(queued)).await?;
+            Ok::<_, Status>(response.into_inner())
+        };
+        Stream {
+            requests,
+            responses: call.try_flatten_stream().boxed(),
+            unanswered: 0,
+        }
+    }
+
+    fn push(&mut self, request: &Payload) -> Result<(), Status> {
+        if self.unanswered >= MAX_UNANSWERED {
+            return Err(Status::unavailable(
+                "the peer does not respond to heartbeats",
+            ));
+        }
+        // If the call has failed, the response stream returns the cause.
+        self.requests.try_send(request.clone()).ok();
+        self.unanswered += 1;
+        Ok(())
+    }
+
+    async fn exchange(
+        &mut self,
+        request: Payload,
+        link: &Link,
+        interval: Duration,
+    ) -> Result<StreamAppendResult<Types>, Status> {
+        let closed = || Status::unavailable("the peer closed the heartbeat stream");
+        let mut late = self.unanswered;
+        self.push(&request)?;
+        let mut repeat = std::pin::pin!(tokio::time::sleep(interval));
+        loop {
+            let response = tokio::select! {
+                biased;
+                response = self.responses.next() => response.ok_or_else(closed)??,
+                // A peer that is distant, or waiting for its disk, must keep receiving heartbeats or it starts an election.
+                () = &mut repeat => {
+                    repeat.set(tokio::time::sleep(interval));
+                    self.push(&request)?;
+                    continue;
+                }
+            };
+            self.unanswered = self.unanswered.saturating_sub(1);
+            link.disk_full.store(response.disk_full, Ordering::Release);
+            match (late, parse::<StreamAppendResult<Types>>(&response)?) {
+                (0, result) => return Ok(result),
+                (_, Ok(_)) => late -= 1,
+                (_, Err(_)) => return Err(closed()),
+            }
+        }
+    }
+}

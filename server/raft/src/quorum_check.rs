@@ -1,0 +1,103 @@
+//! Checks that a membership change keeps a working quorum, like etcd's learner promotion and strict reconfiguration checks.
+//!
+//! A new voter set takes effect as soon as it is appended to the log. If it has no quorum, nothing can be committed
+//! afterwards, including the change that would undo it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use openraft::{Instant as _, RaftMetrics};
+use tokio::time::Instant;
+
+use crate::entry::Types;
+use crate::message::ChangeAnswer;
+use crate::replica::Core;
+
+/// Shorter than a heartbeat interval, so that a check adds no noticeable delay.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Returns true if the peer has acknowledged a message that this leader sent after `since`.
+fn responded_since(metrics: &RaftMetrics<Types>, id: u64, since: Instant) -> bool {
+    let sent = metrics
+        .heartbeat
+        .as_ref()
+        .and_then(|all| all.get(&id)?.as_ref());
+    sent.is_some_and(|sent| sent.elapsed() <= since.elapsed())
+}
+
+impl Core {
+    /// Evaluates `check` on the current metrics; fails if this replica is not the leader.
+    fn as_leader<T>(
+        &self,
+        check: impl FnOnce(&RaftMetrics<Types>) -> T,
+    ) -> Result<T, ChangeAnswer> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        if let Err(fatal) = &metrics.running_state {
+            let why = fatal.to_string();
+            return Err(ChangeAnswer::Stopped { why });
+        }
+        if !metrics.state.is_leader() {
+            let leader = metrics.current_leader;
+            return Err(ChangeAnswer::NotLeader { leader });
+        }
+        Ok(check(&metrics))
+    }
+
+    /// Waits until a learner can vote without stalling commits. The caller limits the wait.
+    ///
+    /// The learner catches up in rounds, each to the end of the log at the start of the round. It is ready when a round
+    /// takes less than an election (Ongaro's dissertation, section 4.2.1), and it has responded during that round.
+    pub async fn wait_until_caught_up(&self, id: u64) -> Result<(), ChangeAnswer> {
+        loop {
+            let start = Instant::now();
+            let target = self.as_leader(|metrics| metrics.last_log_index)?;
+            let is_finished = |metrics: &RaftMetrics<Types>| {
+                let mut learners = metrics.membership_config.membership().learner_ids();
+                let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
+                // A voter needs no promotion, and openraft rejects an unknown ID.
+                !learners.any(|learner| learner == id)
+                    || (matched.map(|it| it.index) >= target && responded_since(metrics, id, start))
+            };
+            while !self.as_leader(is_finished)? {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            if start.elapsed() < self.timing.election() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Rejects the removal of a voter unless a quorum of the remaining voters is responding.
+    pub async fn check_removal(&self, id: u64) -> Result<(), ChangeAnswer> {
+        let start = Instant::now();
+        loop {
+            let (remaining, unresponsive) = self.as_leader(|metrics| {
+                let membership = metrics.membership_config.membership();
+                let voters = membership.get_joint_config().last().into_iter().flatten();
+                let remaining: BTreeSet<u64> = voters.copied().filter(|it| *it != id).collect();
+                let unresponsive: Vec<String> = remaining
+                    .iter()
+                    .filter(|it| **it != self.id && !responded_since(metrics, **it, start))
+                    .filter_map(|it| Some(membership.get_node(it)?.name.clone()))
+                    .collect();
+                (remaining.len(), unresponsive)
+            })?;
+            if remaining - unresponsive.len() > remaining / 2 {
+                return Ok(());
+            }
+            // Long enough for a peer that has just restarted to be dialled again.
+            if start.elapsed() > self.timing.propose() / 4 {
+                let name = self.member(id).map_or(id.to_string(), |member| member.name);
+                let why = format!(
+                    "cannot remove server {name}: the remaining servers would have no quorum while {} is not responding; \
+                     restart or remove the unresponsive servers first",
+                    unresponsive.join(", ")
+                );
+                return Err(ChangeAnswer::Refused { why });
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}

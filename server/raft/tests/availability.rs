@@ -1,0 +1,105 @@
+//! The cluster keeps its quorum through slow links and membership changes.
+
+mod fleet;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use fleet::slow_link::SlowLink;
+use fleet::{Fleet, put, until};
+use trireme_raft::Timing;
+
+/// The default heartbeat interval, with election timeouts that a busy test machine does not trigger.
+fn stable_leader() -> Timing {
+    Timing {
+        election_min_ms: 1_000,
+        election_max_ms: 1_500,
+        ..Timing::default()
+    }
+}
+
+/// At 44 ms two round trips exceed the heartbeat interval, and at 100 ms a single one does. The longer pause also exceeds
+/// the heartbeat timeout, so that late responses arrive.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_and_writes_resume_after_a_pause_on_slow_links() {
+    let link = SlowLink::default();
+    let mut fleet = Fleet::new(Timing {
+        keep_alive_ms: 5_000,
+        ..stable_leader()
+    });
+    fleet.link = Some(link.clone());
+    fleet.form_three().await;
+    for (round_trip_ms, pause_ms) in [(44, 150), (100, 150), (44, 700)] {
+        link.set_round_trip(Duration::from_millis(round_trip_ms));
+        link.pause(Duration::from_millis(pause_ms)).await;
+        // Reads first: replicated writes would confirm the leader in place of its heartbeats.
+        for id in 1..=3 {
+            let read = fleet.at(id).read_barrier().await;
+            read.unwrap_or_else(|error| panic!("{round_trip_ms} ms, server {id}: {error}"));
+        }
+        fleet.at(2).propose(put("/a", "1")).await.unwrap();
+    }
+    fleet.kill_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_learner_is_promoted_only_once_it_has_caught_up() {
+    let mut fleet = Fleet::new(Timing::default());
+    fleet.start(1).await;
+    let first = BTreeMap::from([(1, fleet.members[&1].clone())]);
+    fleet.at(1).initialize(first).await.unwrap();
+    let leader = fleet.at(1).clone();
+    for learner in [2, 3] {
+        fleet.start(learner).await;
+        let member = fleet.members[&learner].clone();
+        leader.add_learner(learner, member).await.unwrap();
+    }
+    fleet.converged().await;
+
+    // A dead learner stays a learner, whether it has the whole log (2) or is behind (3).
+    for learner in [2, 3] {
+        fleet.kill(learner).await;
+        let promotion = tokio::time::timeout(Duration::from_secs(1), leader.promote(learner)).await;
+        assert!(promotion.is_err(), "{promotion:?}");
+        assert_eq!(leader.status().voters, [1]);
+        leader.propose(put("/a", "1")).await.unwrap();
+    }
+    leader.remove(3).await.unwrap();
+
+    fleet.start(2).await;
+    leader.promote(2).await.unwrap();
+    until(&leader, "two voters", |status| status.voters == [1, 2]).await;
+    drop(leader);
+    fleet.kill_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_that_would_lose_the_quorum_is_rejected() {
+    let mut fleet = Fleet::of_three(stable_leader()).await;
+    fleet.kill(3).await;
+    for live in [2, 1] {
+        let error = fleet.at(1).remove(live).await.unwrap_err().to_string();
+        assert!(
+            error.contains("no quorum while s3 is not responding"),
+            "{error}"
+        );
+    }
+    fleet.at(1).propose(put("/a", "1")).await.unwrap();
+    fleet.at(1).remove(3).await.unwrap();
+    fleet.at(1).remove(2).await.unwrap();
+    until(fleet.at(1), "one voter", |status| status.voters == [1]).await;
+    fleet.kill_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leader_reports_its_dead_predecessor_as_silent() {
+    let mut fleet = Fleet::of_three(Timing::default()).await;
+    let dead = fleet.leader().await;
+    fleet.kill(dead).await;
+    let leader = fleet.leader().await;
+    until(fleet.at(leader), "only it is silent", |status| {
+        status.silent == [dead]
+    })
+    .await;
+    fleet.kill_all().await;
+}
