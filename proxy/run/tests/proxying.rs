@@ -12,6 +12,7 @@ mod proxying {
     pub mod pools;
     pub mod requests;
     pub mod retries;
+    pub mod stalls;
     pub mod support;
     pub mod telemetry;
     pub mod tls;

@@ -47,7 +47,7 @@ pub struct Options {
     pub max_streams: u32,
     /// A stream's window, bytes.
     pub stream_window: u32,
-    /// The connection's window, bytes.
+    /// The connection's window, bytes. It is replenished as DATA arrives.
     pub connection_window: u32,
     /// Whether CONNECT with `:protocol` is accepted.
     pub connect_protocol: bool,
@@ -122,8 +122,7 @@ pub struct Connection {
     /// The next one of ours; none when all are used up.
     next: Option<u32>,
     pub(super) send_window: Window,
-    receive_window: Window,
-    /// Taken by whoever reads, and not told to the peer yet.
+    /// DATA bytes received since the last connection-level WINDOW_UPDATE.
     unreported: u32,
     peer: Peer,
     /// Streams that wait until more may be sent.
@@ -164,11 +163,9 @@ impl Connection {
             }
         }
         frame::put_settings(out, &settings);
-        let mut receive_window = Window::new(frame::DEFAULT_WINDOW);
         let more = i64::from(options.connection_window) - frame::DEFAULT_WINDOW;
         if let Ok(more @ 1..) = u32::try_from(more) {
             frame::put_window_update(out, 0, more);
-            receive_window.widen(more);
         }
         Self {
             transport,
@@ -189,7 +186,6 @@ impl Connection {
             newest: 0,
             next: Some(1),
             send_window: Window::new(frame::DEFAULT_WINDOW),
-            receive_window,
             unreported: 0,
             peer: Peer {
                 initial_window: frame::DEFAULT_WINDOW,
@@ -473,7 +469,7 @@ impl Connection {
         }
     }
 
-    /// Takes the bytes of a stream that were read into account, and tells the peer now and then.
+    /// Returns bytes that were read from a stream to that stream's window.
     pub(super) fn consumed(&mut self, number: u32, bytes: usize) {
         if let Some(stream) = self.streams.get_mut(&number)
             && !stream.received
@@ -484,13 +480,12 @@ impl Connection {
             frame::put_window_update(&mut self.transport.output, number, more);
             self.touched();
         }
-        self.consumed_here(bytes);
     }
 
-    fn consumed_here(&mut self, bytes: usize) {
+    /// Returns the bytes of a DATA frame to the connection window, regardless of what happens to the frame.
+    fn replenish(&mut self, bytes: usize) {
         let window = self.options.connection_window;
         if let Some(more) = flow::report(&mut self.unreported, bytes, window) {
-            self.receive_window.widen(more);
             frame::put_window_update(&mut self.transport.output, 0, more);
             self.touched();
         }
@@ -503,9 +498,8 @@ impl Connection {
                 return;
             }
             let was_open = std::mem::take(&mut stream.counted);
-            let dropped = stream.lose(Lost::Protocol("the stream's frames are against the rules"));
+            stream.lose(Lost::Protocol("the stream's frames are against the rules"));
             self.open -= u32::from(was_open);
-            self.consumed_here(dropped);
         }
         self.remember_reset(number, reason);
     }
@@ -526,10 +520,6 @@ impl Connection {
         };
         if stream.counted {
             self.open -= 1;
-        }
-        let queued = stream.queued_bytes();
-        if queued > 0 {
-            self.consumed_here(queued);
         }
         if stream.lost.is_none() && self.broken.is_none() {
             if !stream.sent {

@@ -145,23 +145,19 @@ impl Stream {
         }
     }
 
-    /// It ended before its time. Returns how many bytes nobody will read.
-    pub(super) fn lose(&mut self, why: Lost) -> usize {
+    /// Marks the stream as aborted and drops its unread data.
+    pub(super) fn lose(&mut self, why: Lost) {
         self.wake();
         if self.ours && self.received {
             // The response is whole; only the rest of the request is not needed (§8.1).
             self.sent = true;
-            return 0;
+            return;
         }
         if self.lost.is_none() {
             self.lost = Some(why);
         }
         self.queue.clear();
-        std::mem::take(&mut self.queued)
-    }
-
-    pub(super) fn queued_bytes(&self) -> usize {
-        self.queued
+        self.queued = 0;
     }
 
     pub(super) fn queue(&mut self, data: Bytes) {
@@ -485,7 +481,7 @@ mod tests {
         for byte in &sent {
             stream.queue(Bytes::copy_from_slice(&[*byte]));
         }
-        assert_eq!(stream.queued_bytes(), sent.len());
+        assert_eq!(stream.queued, sent.len());
         assert_eq!(stream.queue.len(), sent.len().div_ceil(JOINED_BYTES));
         assert_eq!(
             stream.queue.iter().flatten().copied().collect::<Vec<u8>>(),

@@ -527,18 +527,26 @@ fn a_client_beyond_our_windows_is_reset() {
             (told.stream, Reason(told.number(0))),
             (3, Reason::FLOW_CONTROL_ERROR)
         );
-        // The connection's window: nobody reads.
+        // Unread data beyond the connection window is accepted, up to the stream window.
         let mut wide = options();
         wide.stream_window = 1 << 20;
         let mut client = Client::new(serving(wide)).await;
         client
             .send(&[frame(SETTINGS, 1, 0, &[]), post(1, "/hang", &[])])
             .await;
-        for _ in 0..10 {
+        for _ in 0..64 {
             client.send(&[frame(DATA, 0, 1, &[0; 16_384])]).await;
         }
-        let told = client.until(GOAWAY).await;
-        assert_eq!(Reason(told.number(4)), Reason::FLOW_CONTROL_ERROR);
+        client.send(&[get(3, "/")]).await;
+        while let Some(frame) = client.next().await.filter(|frame| frame.stream != 3) {
+            assert!(![RST_STREAM, GOAWAY].contains(&frame.kind), "{frame:?}");
+        }
+        client.send(&[frame(DATA, 0, 1, &[0])]).await;
+        let told = client.until(RST_STREAM).await;
+        assert_eq!(
+            (told.stream, Reason(told.number(0))),
+            (1, Reason::FLOW_CONTROL_ERROR)
+        );
     });
 }
 

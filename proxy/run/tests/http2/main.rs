@@ -1,5 +1,6 @@
 //! HTTP/2 as peers meet it: by frames made by hand, and by the `h2` crate on either side.
 
+mod flow_control;
 mod frames;
 mod peers;
 

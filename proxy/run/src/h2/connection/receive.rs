@@ -105,12 +105,7 @@ impl Connection {
         }
         // All of the payload counts, padding included (§6.9.1).
         let bytes = payload.len();
-        if !self.receive_window.take(bytes) {
-            return Err(fault(
-                Reason::FLOW_CONTROL_ERROR,
-                "more than the window of the connection",
-            ));
-        }
+        self.replenish(bytes);
         let data = unpadded(head, payload).ok_or(fault(
             Reason::PROTOCOL_ERROR,
             "padding is longer than its frame",
@@ -120,8 +115,6 @@ impl Connection {
             .get_mut(&number)
             .filter(|one| one.lost.is_none())
         else {
-            // Read by nobody.
-            self.consumed_here(bytes);
             return self.late(number);
         };
         if stream.received || !stream.headed {
@@ -130,12 +123,10 @@ impl Connection {
             } else {
                 Reason::PROTOCOL_ERROR
             };
-            self.consumed_here(bytes);
             return Err(Fault::Stream(number, reason));
         }
         let fits = stream.receive_window.take(bytes);
         if !fits || !stream.counts(data.len(), head.has(flag::END_STREAM)) {
-            self.consumed_here(bytes);
             let reason = if fits {
                 Reason::PROTOCOL_ERROR
             } else {
@@ -152,13 +143,9 @@ impl Connection {
             stream.received = true;
         }
         stream.wake();
-        if bytes > kept {
-            // Nobody reads padding.
-            if stream.discards {
-                self.consumed_here(bytes);
-            } else {
-                self.consumed(number, bytes - kept);
-            }
+        if bytes > kept && !stream.discards {
+            // Padding is never read, so it counts as consumed at once.
+            self.consumed(number, bytes - kept);
         }
         Ok(())
     }
@@ -344,13 +331,12 @@ impl Connection {
         }
         let early = !stream.sent && !stream.answered && stream.began.elapsed() < EARLY;
         let was_open = std::mem::take(&mut stream.counted);
-        let dropped = stream.lose(if reason == Reason::REFUSED_STREAM {
+        stream.lose(if reason == Reason::REFUSED_STREAM {
             Lost::Refused
         } else {
             Lost::Reset(reason)
         });
         self.open -= u32::from(was_open);
-        self.consumed_here(dropped);
         if early {
             self.early_reset()
                 .map_err(|(reason, what)| fault(reason, what))?;

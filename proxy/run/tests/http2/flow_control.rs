@@ -1,0 +1,154 @@
+//! Flow control: a stalled stream buffers one stream window at most and does not block other streams.
+
+use std::future::poll_fn;
+
+use trireme_proxy::h2::{STREAM_WINDOW_BYTES, Sender};
+
+use super::*;
+
+/// Together, their stream windows are many times the connection window.
+const STALLED_STREAMS: usize = 40;
+
+/// Sends exactly `bytes`, each chunk only after the peer has granted the window for it.
+async fn send_within_window(stream: &mut h2::SendStream<Bytes>, mut bytes: usize) {
+    while bytes > 0 {
+        stream.reserve_capacity(bytes);
+        while stream.capacity() == 0 {
+            let granted = poll_fn(|context| stream.poll_capacity(context)).await;
+            granted.expect("an open stream").expect("capacity");
+        }
+        let length = stream.capacity().min(bytes);
+        let chunk = Bytes::from(vec![7; length]);
+        stream.send_data(chunk, false).expect("data");
+        bytes -= length;
+    }
+}
+
+/// Reads a body to its end and returns its length.
+async fn drain(mut body: h2::RecvStream) -> usize {
+    let mut length = 0;
+    while let Some(data) = body.data().await {
+        let bytes = data.expect("data").len();
+        body.flow_control().release_capacity(bytes).expect("window");
+        length += bytes;
+    }
+    length
+}
+
+/// Connects the proxy's client to an `h2` server that passes each response stream to the test.
+async fn upstream() -> (
+    Sender,
+    tokio::sync::mpsc::UnboundedReceiver<h2::SendStream<Bytes>>,
+) {
+    let (ours, theirs) = tokio::io::duplex(1 << 20);
+    let (sender, driver) = trireme_proxy::h2::connect(Box::new(ours), &Http2Options::default());
+    tokio::task::spawn_local(driver);
+    let mut peer = h2::server::handshake(theirs).await.expect("handshake");
+    let (accepted, responses) = tokio::sync::mpsc::unbounded_channel();
+    tokio::task::spawn_local(async move {
+        while let Some(Ok((_, mut respond))) = peer.accept().await {
+            let stream = respond.send_response(http::Response::new(()), false);
+            let _ = accepted.send(stream.expect("headers"));
+        }
+    });
+    (sender, responses)
+}
+
+#[test]
+fn unread_responses_do_not_block_an_upstream_connection() {
+    const WINDOW: usize = STREAM_WINDOW_BYTES as usize;
+    run(async {
+        let (sender, mut responses) = upstream().await;
+        let mut request = async || {
+            let head = RequestHead::get("shop", "/").expect("head");
+            let sending = sender.send(&head, false, None, Body::Empty);
+            let received = sending.map_err(drop).expect("open").await;
+            let stream = responses.recv().await.expect("a request");
+            (received.expect("a response").body, stream)
+        };
+        let mut stalled = Vec::new();
+        for _ in 0..STALLED_STREAMS {
+            let (body, mut stream) = request().await;
+            send_within_window(&mut stream, WINDOW).await;
+            stream.reserve_capacity(1);
+            stalled.push((body, stream));
+        }
+        let (body, mut stream) = request().await;
+        let large = Bytes::from(vec![1; 3 << 20]);
+        stream.send_data(large.clone(), true).expect("data");
+        assert!(body.collect().await.expect("body").to_bytes() == large);
+
+        // The stalled streams were granted no further window, and they resume without loss.
+        for (body, mut stream) in stalled {
+            assert_eq!(stream.capacity(), 0);
+            stream.send_data(Bytes::from("end"), true).expect("data");
+            let body = body.collect().await.expect("body").to_bytes();
+            assert_eq!(body.len(), WINDOW + 3);
+        }
+    });
+}
+
+#[test]
+fn unread_uploads_do_not_block_a_downstream_connection() {
+    run(async {
+        let mut options = options();
+        options.max_streams = 100;
+        let (stream, _task) = served(serving(options));
+        let (mut sender, connection) = h2::client::handshake(stream).await.expect("handshake");
+        tokio::task::spawn_local(connection);
+        let mut post = |path: &str| {
+            let request = http::Request::post(format!("http://shop{path}")).body(());
+            let sent = sender.send_request(request.expect("request"), false);
+            sent.expect("sent")
+        };
+        let mut stalled = Vec::new();
+        for _ in 0..STALLED_STREAMS {
+            let (response, mut stream) = post("/hang");
+            send_within_window(&mut stream, options.stream_window as usize).await;
+            stream.reserve_capacity(1);
+            stalled.push((response, stream));
+        }
+        let (response, mut stream) = post("/echo");
+        stream
+            .send_data(Bytes::from(vec![1; 1 << 20]), true)
+            .expect("data");
+        let body = response.await.expect("a response").into_body();
+        assert_eq!(drain(body).await, 1 << 20);
+        assert!(stalled.iter().all(|(_, stream)| stream.capacity() == 0));
+    });
+}
+
+/// Covers padding and the frames of streams that are stalled, reset by either side, or already ended.
+#[test]
+fn every_data_byte_returns_to_the_connection_window_once() {
+    let padded = [&[255][..], &[0; 16_383]].concat();
+    let data = |stream| frame(DATA, PADDED, stream, &padded).repeat(2);
+    let bytes = [
+        PREFACE.to_vec(),
+        frame(SETTINGS, 0, 0, &[]),
+        post(1, "/", &[]),
+        data(1),
+        post(3, "/", &[]),
+        data(3),
+        frame(RST_STREAM, 0, 3, &[0, 0, 0, 8]),
+        data(3),
+        post(5, "/", &[("content-length", "20000")]),
+        data(5),
+        get(7, "/"),
+        data(7),
+    ]
+    .concat();
+    let mut options = options();
+    options.connection_window = 65_535;
+    let seen = understood::by_server([&bytes[..]], options);
+    assert_eq!(seen.broken, None);
+    let (mut rest, mut returned) = (&seen.answers[..], 0);
+    while let Some((head, after)) = rest.split_first_chunk::<9>() {
+        let (payload, after) = after.split_at(usize::from(head[2]));
+        if head[3] == WINDOW_UPDATE && head[5..] == [0; 4] {
+            returned += u32::from_be_bytes(payload.try_into().expect("four bytes"));
+        }
+        rest = after;
+    }
+    assert_eq!(returned, 10 * 16_384);
+}

@@ -1,0 +1,171 @@
+//! Stalled clients and upstreams do not block other requests that share a connection or a pool with them.
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::net::TcpStream;
+use trireme_proxy::h2::STREAM_WINDOW_BYTES;
+use trireme_proxy_decide::config::{Cluster, HttpProtocol, RouteAction};
+
+use super::support::{
+    Proxy, Upstream, cluster, forward, get, managed, manager, route, run, upstream,
+};
+
+/// More than the connection window holds stream windows.
+const STALLED_STREAMS: usize = 12;
+/// Larger than the protocol's initial window, so it needs window updates.
+const BODY_BYTES: usize = 100_000;
+
+/// Sends as much as the peer's windows allow, until the stream is reset.
+async fn flood(mut stream: h2::SendStream<Bytes>) {
+    let chunk = Bytes::from(vec![b'x'; 16 * 1024]);
+    loop {
+        stream.reserve_capacity(chunk.len());
+        while stream.capacity() == 0 {
+            let Some(Ok(_)) = poll_fn(|context| stream.poll_capacity(context)).await else {
+                return;
+            };
+        }
+        let length = stream.capacity().min(chunk.len());
+        if stream.send_data(chunk.slice(..length), false).is_err() {
+            return;
+        }
+    }
+}
+
+/// Reads a body to its end and returns its length.
+async fn drain(mut body: h2::RecvStream) -> Result<usize, h2::Error> {
+    let mut length = 0;
+    while let Some(data) = body.data().await {
+        let bytes = data?.len();
+        body.flow_control().release_capacity(bytes)?;
+        length += bytes;
+    }
+    Ok(length)
+}
+
+async fn respond(
+    request: http::Request<h2::RecvStream>,
+    mut respond: h2::server::SendResponse<Bytes>,
+) -> Result<(), h2::Error> {
+    let mut response = http::Response::new(());
+    match request.uri().path() {
+        "/endless" => flood(respond.send_response(response, false)?).await,
+        "/unread" => std::future::pending().await,
+        _ => {
+            drain(request.into_body()).await?;
+            let headers = response.headers_mut();
+            headers.insert("content-length", BODY_BYTES.into());
+            let mut stream = respond.send_response(response, false)?;
+            stream.send_data(Bytes::from(vec![b'x'; BODY_BYTES]), true)?;
+        }
+    }
+    Ok(())
+}
+
+/// Starts an HTTP/2 upstream that allows `max_streams` per connection. `/endless` streams without end, `/unread` neither
+/// reads nor responds, and other paths read the request and return [`BODY_BYTES`].
+async fn backend(max_streams: u32) -> (Upstream, Cluster) {
+    let backend = upstream(move |stream, _| async move {
+        stream.set_nodelay(true).expect("an option");
+        let handshake = h2::server::Builder::new()
+            .max_concurrent_streams(max_streams)
+            .initial_connection_window_size(1 << 30)
+            .handshake(stream);
+        let mut connection = handshake.await.expect("handshake");
+        while let Some(Ok((request, response))) = connection.accept().await {
+            tokio::task::spawn_local(respond(request, response));
+        }
+    })
+    .await;
+    let cluster = http2_cluster(backend.address);
+    (backend, cluster)
+}
+
+fn http2_cluster(address: SocketAddr) -> Cluster {
+    let mut cluster = cluster("back", &[address]);
+    cluster.http.protocol = HttpProtocol::Http2;
+    cluster
+}
+
+/// Starts a proxy without a route timeout, as in a mesh.
+async fn proxy_to(cluster: Cluster) -> Proxy {
+    let mut forward = forward("back");
+    forward.timeout = Some(Duration::ZERO);
+    let routes = vec![route("/", RouteAction::Forward(Box::new(forward)))];
+    managed(manager(routes), vec![cluster]).await
+}
+
+struct Http2Client(h2::client::SendRequest<Bytes>);
+
+impl Http2Client {
+    async fn connect(proxy: &Proxy, stream_window: u32) -> Self {
+        let stream = TcpStream::connect(proxy.address).await.expect("connect");
+        stream.set_nodelay(true).expect("an option");
+        let handshake = h2::client::Builder::new()
+            .initial_window_size(stream_window)
+            .handshake(stream);
+        let (sender, connection) = handshake.await.expect("handshake");
+        tokio::task::spawn_local(connection);
+        Self(sender)
+    }
+
+    async fn post(&self, path: &str) -> (h2::client::ResponseFuture, h2::SendStream<Bytes>) {
+        let request = http::Request::post(format!("http://a{path}")).body(());
+        let mut sender = self.0.clone().ready().await.expect("open");
+        let sent = sender.send_request(request.expect("request"), false);
+        sent.expect("sent")
+    }
+
+    /// Sends a request with a body of `bytes` and returns the unread body of its response.
+    async fn request(&self, path: &str, bytes: usize) -> h2::RecvStream {
+        let (response, mut stream) = self.post(path).await;
+        let body = Bytes::from(vec![0; bytes]);
+        stream.send_data(body, true).expect("data");
+        let response = response.await.expect("a response");
+        assert_eq!(response.status(), 200);
+        response.into_body()
+    }
+}
+
+async fn assert_served(proxy: &Proxy) {
+    let response = get(proxy.address, "/").await;
+    assert_eq!((response.status, response.body.len()), (200, BODY_BYTES));
+}
+
+#[test]
+fn clients_that_grant_no_window_do_not_block_a_chain_of_proxies() {
+    run(async {
+        let (backend, cluster) = backend(100).await;
+        let inbound = proxy_to(cluster).await;
+        let outbound = proxy_to(http2_cluster(inbound.address)).await;
+        let client = Http2Client::connect(&outbound, 0).await;
+        let mut stalled = Vec::new();
+        for _ in 0..STALLED_STREAMS {
+            stalled.push(client.request("/endless", 0).await);
+            assert_served(&outbound).await;
+        }
+        assert_eq!(backend.connections.get(), 1);
+    });
+}
+
+#[test]
+fn uploads_that_an_upstream_does_not_read_do_not_block_a_chain_of_proxies() {
+    run(async {
+        let (backend, cluster) = backend(100).await;
+        let inbound = proxy_to(cluster).await;
+        let outbound = proxy_to(http2_cluster(inbound.address)).await;
+        let client = Http2Client::connect(&outbound, 65_535).await;
+        let mut stalled = Vec::new();
+        for _ in 0..STALLED_STREAMS {
+            let (response, stream) = client.post("/unread").await;
+            tokio::task::spawn_local(flood(stream));
+            stalled.push(response);
+            let body = client.request("/", 2 * STREAM_WINDOW_BYTES as usize).await;
+            assert_eq!(drain(body).await.expect("body"), BODY_BYTES);
+        }
+        assert_eq!(backend.connections.get(), 1);
+    });
+}
