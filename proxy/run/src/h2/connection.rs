@@ -127,6 +127,8 @@ pub struct Connection {
     peer: Peer,
     /// Streams that wait until more may be sent.
     pub(super) blocked: Vec<u32>,
+    /// The stream that sent DATA last. It is woken last, so that a bulk transfer cannot starve the other streams.
+    pub(super) last_sender: u32,
     resets: VecDeque<u32>,
     early_resets: u32,
     early_resets_since: Option<Instant>,
@@ -193,6 +195,7 @@ impl Connection {
                 max_streams: u32::MAX,
             },
             blocked: Vec::new(),
+            last_sender: 0,
             resets: VecDeque::new(),
             early_resets: 0,
             early_resets_since: None,
@@ -460,8 +463,13 @@ impl Connection {
         most
     }
 
+    /// Wakes the blocked streams in round-robin order.
     fn unblock(&mut self) {
-        for number in std::mem::take(&mut self.blocked) {
+        let mut blocked = std::mem::take(&mut self.blocked);
+        if let Some(at) = blocked.iter().position(|it| *it == self.last_sender) {
+            blocked.rotate_left(at + 1);
+        }
+        for number in blocked {
             if let Some(stream) = self.streams.get_mut(&number) {
                 stream.blocked = false;
                 stream.wake();

@@ -412,6 +412,7 @@ impl Outgoing {
                 output.extend_from_slice(&self.piece[..length]);
                 self.piece.advance(length);
                 stream.sent = end;
+                connection.last_sender = handle.number;
                 connection.touched();
                 if end {
                     return Poll::Ready(Ok(()));

@@ -152,3 +152,29 @@ fn every_data_byte_returns_to_the_connection_window_once() {
     }
     assert_eq!(returned, 10 * 16_384);
 }
+
+#[test]
+fn bulk_transfers_do_not_starve_other_streams_of_the_connection_window() {
+    for (bulk_streams, stream_window) in [(1, 65_535), (1, 1 << 30), (3, 1 << 30)] {
+        run(async {
+            let (stream, _task) = served(serving(options()));
+            let handshake = h2::client::Builder::new()
+                .initial_window_size(stream_window)
+                .handshake::<_, Bytes>(stream);
+            let (mut sender, connection) = handshake.await.expect("handshake");
+            tokio::task::spawn_local(connection);
+            let mut get = async |path: &str| {
+                let request = http::Request::get(format!("http://shop{path}")).body(());
+                let sent = sender.send_request(request.expect("request"), true);
+                sent.expect("sent").0.await.expect("a response").into_body()
+            };
+            for _ in 0..bulk_streams {
+                tokio::task::spawn_local(drain(get("/endless").await));
+            }
+            assert_eq!(
+                drain(get("/small").await).await,
+                "GET shop /small 0 0".len()
+            );
+        });
+    }
+}

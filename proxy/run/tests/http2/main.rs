@@ -77,6 +77,11 @@ async fn handle(request: Request, body: Body) -> Response {
             response.headers = request.headers;
             response
         }
+        "/endless" => Response::new(Body::Boxed(Box::pin(http_body_util::StreamBody::new(
+            futures_util::stream::repeat_with(|| {
+                Ok(http_body::Frame::data(Bytes::from_static(&[0; 16_384])))
+            }),
+        )))),
         "/hang" => {
             let _held = body;
             std::future::pending().await

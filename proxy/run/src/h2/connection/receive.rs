@@ -462,7 +462,12 @@ impl Connection {
         if !stream.send_window.change(i64::from(more)) {
             return Err(Fault::Stream(head.stream, Reason::FLOW_CONTROL_ERROR));
         }
-        stream.wake();
+        if self.blocked.is_empty() {
+            stream.wake();
+        } else if !std::mem::replace(&mut stream.blocked, true) {
+            // It must not overtake the streams that already wait for the connection.
+            self.blocked.push(head.stream);
+        }
         Ok(())
     }
 
