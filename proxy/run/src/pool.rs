@@ -2,7 +2,7 @@
 //! idle connection first; a request that finds none waits, in turn, and a connection is made for it if the cluster's
 //! limit allows, or if this host has none at all; a failure to connect fails all that wait.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::future::Future as _;
 use std::io;
@@ -151,6 +151,13 @@ impl Drop for StreamSlot {
     fn drop(&mut self) {
         self.0.streams.set(self.0.streams.get().saturating_sub(1));
         self.0.since.set(Instant::now());
+        if self.0.saturated.take() {
+            // The connection's task offers the slot, after this request has released its other limits.
+            self.0.freed.set(true);
+            if let Some(task) = self.0.task.get() {
+                task.wake_by_ref();
+            }
+        }
     }
 }
 
@@ -166,6 +173,12 @@ struct Load {
     requests: Cell<u64>,
     since: Cell<Instant>,
     closed: Cell<bool>,
+    /// A request found no free stream on this connection and may be waiting for one.
+    saturated: Cell<bool>,
+    /// A stream has ended since the connection was saturated.
+    freed: Cell<bool>,
+    /// Wakes the task that drives the connection.
+    task: OnceCell<Waker>,
 }
 
 struct Idle {
@@ -217,6 +230,9 @@ pub struct HostPool {
     max_requests: Option<u64>,
     max_age: Option<Duration>,
     max_streams: u32,
+    /// The limit of concurrent streams that is assumed for a new connection until its SETTINGS arrive: the last one that
+    /// the host advertised, from 1 to `max_streams`.
+    expected_streams: Cell<u32>,
     this: Weak<HostPool>,
     idle: RefCell<Vec<Idle>>,
     shared: RefCell<Vec<Multiplexed>>,
@@ -239,6 +255,10 @@ impl HostPool {
         http2: Option<bool>,
     ) -> Rc<Self> {
         let http = cluster.config.http;
+        let max_streams = http
+            .http2
+            .max_concurrent_streams
+            .map_or(MAX_STREAMS, |most| most.clamp(1, MAX_STREAMS));
         let pool = Rc::new_cyclic(|this| Self {
             dialer: RefCell::new(Rc::new(dialer)),
             host,
@@ -254,10 +274,8 @@ impl HostPool {
                 .filter(|most| *most > 0)
                 .map(u64::from),
             max_age: http.max_connection_duration,
-            max_streams: http
-                .http2
-                .max_concurrent_streams
-                .map_or(MAX_STREAMS, |most| most.clamp(1, MAX_STREAMS)),
+            max_streams,
+            expected_streams: Cell::new(max_streams),
             this: this.clone(),
             idle: RefCell::new(Vec::new()),
             shared: RefCell::new(Vec::new()),
@@ -363,7 +381,7 @@ impl HostPool {
         let connecting = self.connecting.get();
         // One HTTP/2 connection serves all that wait.
         let capacity = if self.http2 == Some(true) {
-            connecting.saturating_mul(self.max_streams)
+            connecting.saturating_mul(self.expected_streams.get())
         } else {
             connecting
         };
@@ -401,7 +419,13 @@ impl HostPool {
             one.sender.is_open() && !one.load.closed.get() && !self.is_old(one.load.born)
         });
         let at = shared.iter().position(|one| {
-            one.load.streams.get() < one.sender.max_streams().min(self.max_streams)
+            let limit = one.sender.max_streams();
+            let limit = limit.map_or(self.expected_streams.get(), |it| it.min(self.max_streams));
+            let has_capacity = one.load.streams.get() < limit;
+            if !has_capacity {
+                one.load.saturated.set(true);
+            }
+            has_capacity
         })?;
         let one = &shared[at];
         let lease = Lease::Http2(one.sender.clone(), StreamSlot::new(&one.load));
@@ -591,16 +615,21 @@ async fn connect(pool: Rc<HostPool>, mut occupies: Occupies) {
         requests: Cell::new(0),
         since: Cell::new(Instant::now()),
         closed: Cell::new(false),
+        saturated: Cell::new(false),
+        freed: Cell::new(false),
+        task: OnceCell::new(),
     });
     pool.shared.borrow_mut().push(Multiplexed {
         sender,
         load: load.clone(),
     });
     pool.offer_streams();
+    // The requests that did not fit must not depend on this connection's streams, which may stall.
+    pool.connect_for_waiting();
     let weak = Rc::downgrade(&pool);
     let idle_timeout = pool.idle_timeout;
     drop(pool);
-    drive(connection, load, idle_timeout).await;
+    drive(connection, load, &weak, idle_timeout).await;
     if let Some(pool) = weak.upgrade() {
         pool.shared
             .borrow_mut()
@@ -609,12 +638,33 @@ async fn connect(pool: Rc<HostPool>, mut occupies: Occupies) {
     drop(occupies);
 }
 
-/// Drives an HTTP/2 connection until it ends or was idle for too long.
-async fn drive(mut connection: h2::Driver, load: Rc<Load>, idle_timeout: Option<Duration>) {
+/// Drives an HTTP/2 connection until it ends or was idle for too long. Streams that become available go to the requests
+/// that wait in `pool`.
+async fn drive(
+    mut connection: h2::Driver,
+    load: Rc<Load>,
+    pool: &Weak<HostPool>,
+    idle_timeout: Option<Duration>,
+) {
     let mut deadline = Deadline::new();
+    let mut advertised = None;
     std::future::poll_fn(|context| {
         if Pin::new(&mut connection).poll(context).is_ready() {
             return Poll::Ready(());
+        }
+        load.task.get_or_init(|| context.waker().clone());
+        let limit = connection.max_streams();
+        let changed = std::mem::replace(&mut advertised, limit) != limit;
+        if (load.freed.take() || changed)
+            && let Some(pool) = pool.upgrade()
+        {
+            if let Some(limit) = limit {
+                pool.expected_streams.set(limit.clamp(1, pool.max_streams));
+            }
+            pool.offer_streams();
+            if changed {
+                pool.connect_for_waiting();
+            }
         }
         loop {
             deadline.set(idle_timeout.map(|timeout| {

@@ -111,9 +111,9 @@ impl Sender {
         self.0.borrow().is_open()
     }
 
-    /// Requests at a time that the upstream allows.
+    /// Returns the upstream's limit of concurrent streams, or `None` before its SETTINGS have arrived.
     #[must_use]
-    pub fn max_streams(&self) -> u32 {
+    pub fn max_streams(&self) -> Option<u32> {
         self.0.borrow().max_streams()
     }
 
@@ -219,6 +219,11 @@ impl Future for Sending {
 }
 
 impl Driver {
+    /// Returns the same as [`Sender::max_streams`].
+    pub(crate) fn max_streams(&self) -> Option<u32> {
+        self.shared.borrow().max_streams()
+    }
+
     fn turn(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.gather.turn();
         let mut connection = self.shared.borrow_mut();

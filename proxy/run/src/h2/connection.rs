@@ -424,9 +424,9 @@ impl Connection {
         self.broken.is_none() && !self.told_to_go && self.next.is_some()
     }
 
-    /// Streams at a time that the peer allows.
-    pub(super) fn max_streams(&self) -> u32 {
-        self.peer.max_streams
+    /// Returns the peer's limit of concurrent streams, or `None` before its SETTINGS have arrived.
+    pub(super) fn max_streams(&self) -> Option<u32> {
+        self.settled.then_some(self.peer.max_streams)
     }
 
     /// Opens a stream for such a request.
