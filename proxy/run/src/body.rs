@@ -50,11 +50,35 @@ pub enum Body {
     Stream(h2::Incoming),
     /// Of a request that may be sent again.
     Replay(Replay),
-    /// Anything else, such as one that is watched.
+    /// A proxied response, which is subject to its request's timeouts.
+    Timed(Pin<Box<dyn Timed>>),
+    /// Anything else.
     Boxed(Pin<Box<dyn http_body::Body<Data = Bytes, Error = BodyError>>>),
 }
 
+/// A body with timeouts that must also fire while its receiver is stalled and no frame is polled.
+pub trait Timed: http_body::Body<Data = Bytes, Error = BodyError> {
+    /// Returns `Ready` when a timeout has aborted the body.
+    fn poll_expired(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()>;
+}
+
 impl Body {
+    /// Returns `Ready` when a timeout has aborted the body. A writer calls this while it waits for its peer.
+    pub(crate) fn poll_expired(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        match self {
+            Self::Timed(body) => body.as_mut().poll_expired(context),
+            _ => Poll::Pending,
+        }
+    }
+
+    /// Returns whether the sender has delivered the whole body, even if part of it is still unread.
+    pub(crate) fn is_received(&self) -> bool {
+        match self {
+            Self::Stream(body) => body.is_received(),
+            other => http_body::Body::is_end_stream(other),
+        }
+    }
+
     /// One piece of text.
     pub fn text(text: impl Into<Bytes>) -> Self {
         let text = text.into();
@@ -89,6 +113,7 @@ impl http_body::Body for Body {
                 .map(|data| data.map(|data| data.map(Frame::data))),
             Self::Stream(body) => body.poll_frame(context),
             Self::Replay(body) => Pin::new(body).poll_frame(context),
+            Self::Timed(body) => body.as_mut().poll_frame(context),
             Self::Boxed(body) => body.as_mut().poll_frame(context),
         }
     }
@@ -101,6 +126,7 @@ impl http_body::Body for Body {
             Self::Response(body) => body.is_done(),
             Self::Stream(body) => body.is_done(),
             Self::Replay(body) => body.is_end_stream(),
+            Self::Timed(body) => body.is_end_stream(),
             Self::Boxed(body) => body.is_end_stream(),
         }
     }
@@ -119,6 +145,7 @@ impl http_body::Body for Body {
                 .remaining()
                 .map_or_else(SizeHint::new, SizeHint::with_exact),
             Self::Replay(body) => body.size_hint(),
+            Self::Timed(body) => body.size_hint(),
             Self::Boxed(body) => body.size_hint(),
         }
     }

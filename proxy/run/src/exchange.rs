@@ -24,7 +24,7 @@ use trireme_proxy_decide::upstream::Live;
 
 use crate::attempt::{Attempt, Failure, Progress, Received};
 use crate::authorizer::{self, Shown};
-use crate::body::{Body, Response};
+use crate::body::{Body, Response, Timed};
 use crate::deadline::Deadline;
 use crate::h1::BodyError;
 use crate::h1::server::{Reply, Request};
@@ -374,12 +374,9 @@ impl Running {
         }
     }
 
-    /// Ready when the deadline is reached; the event has been told then.
-    fn poll_time(&mut self, task: &mut Task<'_>) -> Poll<()> {
-        let at = self
-            .exchange
-            .deadline()
-            .map(|at| self.http.worker.shared.instant(at));
+    /// Returns `Ready` when `deadline` is reached, after notifying the exchange.
+    fn poll_time(&mut self, deadline: Option<Nanos>, task: &mut Task<'_>) -> Poll<()> {
+        let at = deadline.map(|at| self.http.worker.shared.instant(at));
         self.deadline.set(at);
         if self.deadline.poll(task).is_pending() {
             return Poll::Pending;
@@ -419,7 +416,7 @@ impl Running {
             if !self.effects.is_empty() || self.ask_authorizer() {
                 continue;
             }
-            if self.poll_time(task).is_pending() {
+            if self.poll_time(self.exchange.deadline(), task).is_pending() {
                 return Poll::Pending;
             }
         }
@@ -515,7 +512,7 @@ fn forwarded(mut running: Box<Running>) -> Reply {
     } else {
         let upgraded = upgrade.is_some();
         running.handed_on = !upgraded;
-        Body::Boxed(Box::pin(Tracked {
+        Body::Timed(Box::pin(Tracked {
             inner: body,
             running,
             upgraded,
@@ -639,6 +636,20 @@ impl Tracked {
         }
     }
 
+    /// Runs the timers that `deadline` selects. Returns `Ready` when the exchange is aborted.
+    fn poll_aborted(
+        &mut self,
+        deadline: fn(&Exchange) -> Option<Nanos>,
+        task: &mut Task<'_>,
+    ) -> Poll<()> {
+        let running = &mut self.running;
+        while !matches!(running.carry_out(), Some(Answer::Abort | Answer::Local(_))) {
+            std::task::ready!(running.poll_time(deadline(&running.exchange), task));
+        }
+        running.finish();
+        Poll::Ready(())
+    }
+
     fn failed(&mut self, error: &BodyError) {
         let broken = match error {
             BodyError::Connection(_) => Broken::ConnectionTermination,
@@ -684,18 +695,8 @@ impl http_body::Body for Tracked {
             }
             Poll::Pending => {
                 this.running.look_at_body(task);
-                loop {
-                    if matches!(
-                        this.running.carry_out(),
-                        Some(Answer::Abort | Answer::Local(_))
-                    ) {
-                        this.running.finish();
-                        return Poll::Ready(Some(Err(BodyError::Cancelled)));
-                    }
-                    if this.running.poll_time(task).is_pending() {
-                        return Poll::Pending;
-                    }
-                }
+                this.poll_aborted(Exchange::deadline, task)
+                    .map(|()| Some(Err(BodyError::Cancelled)))
             }
         }
     }
@@ -706,6 +707,17 @@ impl http_body::Body for Tracked {
 
     fn size_hint(&self) -> SizeHint {
         self.inner.size_hint()
+    }
+}
+
+impl Timed for Tracked {
+    fn poll_expired(mut self: Pin<&mut Self>, task: &mut Task<'_>) -> Poll<()> {
+        // As in Envoy, the route's timeouts end with the upstream's last byte.
+        if self.inner.is_received() {
+            self.poll_aborted(Exchange::downstream_deadline, task)
+        } else {
+            self.poll_aborted(Exchange::deadline, task)
+        }
     }
 }
 

@@ -35,6 +35,19 @@ impl Exchange {
         .min()
     }
 
+    /// Returns the part of [`Exchange::deadline`] that still applies once the upstream has sent its whole response: the
+    /// stream idle timeout and the maximum stream duration.
+    #[must_use]
+    pub fn downstream_deadline(&self) -> Option<Nanos> {
+        if self.stage == Stage::Done {
+            return None;
+        }
+        [self.stream_deadline, self.idle_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
     fn idle_deadline(&self) -> Option<Nanos> {
         self.idle.map(|idle| self.last_activity.after(idle))
     }

@@ -274,8 +274,16 @@ async fn write_body(shared: &Rc<RefCell<Shared>>, mut framing: Framing, mut body
         loop {
             let waiting = shared.borrow().transport.unsent();
             if complete || waiting >= GATHER_BYTES {
-                if ready!(shared.borrow_mut().transport.poll_flush(context)).is_err() {
-                    return Poll::Ready(Written::Broken);
+                let flushed = shared.borrow_mut().transport.poll_flush(context);
+                match flushed {
+                    Poll::Ready(Ok(())) => {}
+                    Poll::Ready(Err(_)) => return Poll::Ready(Written::Broken),
+                    Poll::Pending if complete => {
+                        // A stalled client must not keep its slot on a shared upstream connection.
+                        body = Body::Empty;
+                        return Poll::Pending;
+                    }
+                    Poll::Pending => return body.poll_expired(context).map(|()| Written::Broken),
                 }
                 if complete {
                     return Poll::Ready(Written::Whole);

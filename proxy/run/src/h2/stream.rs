@@ -332,6 +332,13 @@ impl Incoming {
         }
     }
 
+    /// Returns whether the peer has ended the stream, even if part of its data is still unread.
+    pub(crate) fn is_received(&self) -> bool {
+        let connection = self.connection.borrow();
+        let stream = connection.streams.get(&self.number);
+        stream.is_some_and(|stream| stream.received)
+    }
+
     pub(crate) fn remaining(&self) -> Option<u64> {
         let connection = self.connection.borrow();
         let stream = connection.streams.get(&self.number)?;
@@ -386,8 +393,8 @@ impl Outgoing {
             if !self.piece.is_empty() {
                 // Asked without the borrow: the body may be of this connection, too.
                 let last = self.body.is_end_stream();
-                let mut connection = handle.connection.borrow_mut();
-                let connection = &mut *connection;
+                let mut borrowed = handle.connection.borrow_mut();
+                let connection = &mut *borrowed;
                 let most = connection.sendable(handle.number);
                 let Some(stream) = connection.streams.get_mut(&handle.number) else {
                     return Poll::Ready(Err(Unsent::Lost));
@@ -400,7 +407,9 @@ impl Outgoing {
                 }
                 if most == 0 {
                     stream.register(context);
-                    return Poll::Pending;
+                    drop(borrowed);
+                    let expired = self.body.poll_expired(context);
+                    return expired.map(|()| Err(Unsent::Body(BodyError::Cancelled)));
                 }
                 let length = most.min(self.piece.len());
                 let end = last && length == self.piece.len();

@@ -5,12 +5,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
+use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use trireme_proxy::h2::STREAM_WINDOW_BYTES;
 use trireme_proxy_decide::config::{Cluster, HttpProtocol, RouteAction};
 
 use super::support::{
-    Proxy, Upstream, cluster, forward, get, managed, manager, route, run, upstream,
+    Client, Proxy, Upstream, cluster, forward, get, managed, manager, route, run, stat, upstream,
 };
 
 /// More than the connection window holds stream windows.
@@ -92,10 +94,34 @@ fn http2_cluster(address: SocketAddr) -> Cluster {
 
 /// Starts a proxy without a route timeout, as in a mesh.
 async fn proxy_to(cluster: Cluster) -> Proxy {
+    proxy_with_timeouts(cluster, Duration::ZERO, Duration::ZERO).await
+}
+
+async fn proxy_with_timeouts(cluster: Cluster, timeout: Duration, idle: Duration) -> Proxy {
     let mut forward = forward("back");
-    forward.timeout = Some(Duration::ZERO);
+    (forward.timeout, forward.idle_timeout) = (Some(timeout), Some(idle));
     let routes = vec![route("/", RouteAction::Forward(Box::new(forward)))];
     managed(manager(routes), vec![cluster]).await
+}
+
+/// Requests `/endless` over HTTP/1.1 and stops reading after the status line.
+async fn stalled_download(proxy: &Proxy) -> Client {
+    let mut client = Client::connect(proxy.address).await;
+    let socket = socket2::SockRef::from(&client.stream);
+    socket.set_recv_buffer_size(4096).expect("an option");
+    client
+        .send("GET /endless HTTP/1.1\r\nhost: a\r\n\r\n")
+        .await;
+    let mut status = [0; 12];
+    client.stream.read_exact(&mut status).await.expect("read");
+    assert_eq!(&status, b"HTTP/1.1 200");
+    client
+}
+
+async fn wait_for_stat(proxy: &Proxy, name: &str, value: u64) {
+    while stat(proxy, name) != value {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
 }
 
 struct Http2Client(h2::client::SendRequest<Bytes>);
@@ -167,5 +193,78 @@ fn uploads_that_an_upstream_does_not_read_do_not_block_a_chain_of_proxies() {
             assert_eq!(drain(body).await.expect("body"), BODY_BYTES);
         }
         assert_eq!(backend.connections.get(), 1);
+    });
+}
+
+#[test]
+fn timeouts_release_the_upstream_streams_of_stalled_clients() {
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    for (timeout, idle) in [(TIMEOUT, Duration::ZERO), (Duration::ZERO, TIMEOUT)] {
+        run(async {
+            let proxy = proxy_with_timeouts(backend(100).await.1, timeout, idle).await;
+            let _http1 = stalled_download(&proxy).await;
+            let client = Http2Client::connect(&proxy, 0).await;
+            let http2 = client.request("/endless", 0).await;
+            assert!(drain(http2).await.expect_err("a reset").is_reset());
+            wait_for_stat(&proxy, "cluster.back.upstream_rq_active", 0).await;
+        });
+    }
+}
+
+#[test]
+fn the_route_timeout_spares_a_slow_client_once_the_upstream_has_finished() {
+    run(async {
+        let timeout = Duration::from_secs(2);
+        let proxy = proxy_with_timeouts(backend(100).await.1, timeout, Duration::ZERO).await;
+        let slow = Http2Client::connect(&proxy, 1000).await;
+        let finished = slow.request("/", 0).await;
+        // This request starts later, so its reset shows that the first one's timeout has passed.
+        let stalled = Http2Client::connect(&proxy, 0).await;
+        assert!(drain(stalled.request("/endless", 0).await).await.is_err());
+        assert_eq!(drain(finished).await.expect("body"), BODY_BYTES);
+    });
+}
+
+#[test]
+fn a_burst_is_served_while_stalled_streams_fill_the_upstream_s_stream_limit() {
+    run(async {
+        let (_backend, cluster) = backend(2).await;
+        let proxy = proxy_to(cluster).await;
+        let _stalled = [
+            stalled_download(&proxy).await,
+            stalled_download(&proxy).await,
+        ];
+        // One connection delivers the requests together, before a new upstream connection has its SETTINGS.
+        let client = Http2Client::connect(&proxy, 0).await;
+        let _burst = join_all((0..7).map(|_| client.request("/endless", 0))).await;
+        assert_served(&proxy).await;
+    });
+}
+
+#[test]
+fn a_pending_request_gets_the_stream_that_another_request_frees() {
+    run(async {
+        let (backend, mut cluster) = backend(2).await;
+        cluster.thresholds.default.max_connections = 1;
+        let proxy = proxy_to(cluster).await;
+        let _stalled = stalled_download(&proxy).await;
+        let leaving = stalled_download(&proxy).await;
+        tokio::join!(assert_served(&proxy), async {
+            wait_for_stat(&proxy, "cluster.back.upstream_rq_pending_active", 1).await;
+            drop(leaving);
+        });
+        assert_eq!(backend.connections.get(), 1);
+    });
+}
+
+#[test]
+fn pending_requests_do_not_wait_for_a_connection_that_has_reached_its_request_limit() {
+    run(async {
+        let (backend, mut cluster) = backend(100).await;
+        cluster.http.max_requests_per_connection = Some(1);
+        let proxy = proxy_to(cluster).await;
+        let client = Http2Client::connect(&proxy, 0).await;
+        let _stalled = join_all((0..3).map(|_| client.request("/endless", 0))).await;
+        assert_eq!(backend.connections.get(), 3);
     });
 }
