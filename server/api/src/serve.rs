@@ -37,6 +37,10 @@ use crate::{authenticate, failure, grpc};
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// HTTP/2 pings: a client whose machine has died is noticed within twice this.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
+/// The HTTP/2 stream window, as in kube-apiserver: the most that is buffered for a request whose handler is not reading.
+const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
+/// The largest window that HTTP/2 allows (RFC 9113 §6.9.1).
+const MAX_WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// What is read on of a body that is too large, and dropped: a client that is still sending when its stream is reset
 /// may see the reset instead of the answer. Beyond five times the limit it is not worth it.
 const DROPPED_MAX_BYTES: usize = 8 << 20;
@@ -212,10 +216,17 @@ impl Port {
             .timer(TokioTimer::new())
             .header_read_timeout(limits.header_timeout)
             .max_buf_size(limits.max_header_bytes);
+        // Unread data holds the connection window. It covers every stream's window, so that stalled requests cannot block
+        // the others.
+        let connection_window = STREAM_WINDOW_BYTES
+            .saturating_mul(limits.max_concurrent_streams)
+            .clamp(STREAM_WINDOW_BYTES, MAX_WINDOW_BYTES);
         builder
             .http2()
             .timer(TokioTimer::new())
             .max_concurrent_streams(limits.max_concurrent_streams)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(connection_window)
             .max_header_list_size(u32::try_from(limits.max_header_bytes).unwrap_or(u32::MAX))
             .keep_alive_interval(Some(KEEP_ALIVE))
             .keep_alive_timeout(KEEP_ALIVE);

@@ -623,3 +623,72 @@ async fn a_client_that_says_nothing_is_cut_off() {
     let answer = ResourcesClient::new(channel).get(get).await;
     assert_eq!(answer.unwrap_err().code(), tonic::Code::NotFound);
 }
+
+/// A gRPC service that neither reads its requests nor responds.
+#[derive(Clone)]
+struct Stalled;
+
+impl tonic::server::NamedService for Stalled {
+    const NAME: &'static str = "test.Stalled";
+}
+
+impl tower::Service<http::Request<tonic::body::Body>> for Stalled {
+    type Response = http::Response<tonic::body::Body>;
+    type Error = std::convert::Infallible;
+    type Future = futures_util::future::BoxFuture<'static, Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(
+        &mut self,
+        _: &mut std::task::Context<'_>,
+    ) -> std::task::Poll<Result<(), Self::Error>> {
+        std::task::Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
+        Box::pin(async move {
+            let _unread = request;
+            std::future::pending().await
+        })
+    }
+}
+
+#[tokio::test]
+async fn unread_request_bodies_do_not_block_their_http2_connection() {
+    use futures_util::StreamExt as _;
+    const STALLED_STREAMS: usize = 16;
+    /// Of 16 KiB each: they fit in one stream window.
+    const CHUNKS: usize = 12;
+
+    let served = serve(|config| config.extra_grpc = config.extra_grpc.clone().with(Stalled)).await;
+    let admin = served.authority.issue("root", "system:masters");
+    let io = TokioIo::new(served.dial(Some(&admin), true).await);
+    let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io);
+    let (mut sender, connection) = handshake.await.unwrap();
+    tokio::spawn(connection);
+    let post = |path: &str, content_type: &str| {
+        http::Request::post(format!("https://{}{path}", served.address))
+            .header("content-type", content_type)
+    };
+    let exchange = async {
+        let mut stalled = Vec::new();
+        for _ in 0..STALLED_STREAMS {
+            // The client takes another chunk only when it has window for the one before.
+            let (progress, mut taken) = tokio::sync::watch::channel(0);
+            let chunks = futures_util::stream::repeat(Bytes::from_static(&[0; 16 * 1024]));
+            let frames = chunks.map(move |chunk| {
+                progress.send_modify(|count| *count += 1);
+                Ok::<_, std::convert::Infallible>(http_body::Frame::data(chunk))
+            });
+            let body = http_body_util::StreamBody::new(frames).boxed_unsync();
+            let request = post("/test.Stalled/Call", "application/grpc").body(body);
+            stalled.push(sender.send_request(request.unwrap()));
+            taken.wait_for(|count| *count > CHUNKS).await.unwrap();
+        }
+        let object = config_map("large", &"x".repeat(600_000)).to_string();
+        let body = Full::new(Bytes::from(object)).boxed_unsync();
+        let request = post(CONFIG_MAPS, "application/json").body(body);
+        sender.send_request(request.unwrap()).await.unwrap()
+    };
+    let response = tokio::time::timeout(PATIENCE, exchange).await.unwrap();
+    assert_eq!(response.status(), 201);
+}
