@@ -25,10 +25,12 @@ const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// and without an answer for this long the connection is given up.
 const PING_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Windows for large lists: ten times the default stream window, so that a page of objects does
-/// not wait for window updates, and room for several streams at once.
+/// Large enough that a page of objects does not wait for window updates. It is also the most that
+/// is buffered for a watch that the caller does not read.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
-const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// Unread data holds the connection window. It covers the windows of all 1,000 streams that a
+/// server allows, so that unread watches cannot block other calls.
+const CONNECTION_WINDOW_BYTES: u32 = 1024 * STREAM_WINDOW_BYTES;
 
 /// A connection to a server before TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}

@@ -4,6 +4,7 @@
 //! The servers speak real gRPC over real TLS, on in-memory connections that a test can cut.
 
 mod calls;
+mod flow_control;
 mod following;
 mod joining;
 mod support;

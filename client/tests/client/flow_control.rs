@@ -1,0 +1,43 @@
+//! HTTP/2 flow control between the calls that share a connection.
+
+use std::time::Duration;
+
+use trireme_client::{WatchEvent, WatchOptions};
+use trireme_model::kinds;
+
+use crate::support::FakeCluster;
+
+/// Only ends a test that would otherwise hang.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[tokio::test]
+async fn unread_watches_do_not_block_other_watches() {
+    const WATCHES: usize = 8;
+    /// Of 100 kB each: every watch has more than a stream window to deliver.
+    const OBJECTS: usize = 15;
+
+    let cluster = FakeCluster::start(1);
+    cluster.change(|store| {
+        for number in 0..OBJECTS {
+            store.put(&format!("o{number}"), "u", &"x".repeat(100_000));
+        }
+    });
+    let client = cluster.client();
+    let options = WatchOptions {
+        resource_version: "0".to_owned(),
+        ..WatchOptions::default()
+    };
+    let reading = async {
+        let mut watches = Vec::new();
+        for _ in 0..WATCHES {
+            watches.push(client.watch(kinds::CONFIG_MAP, &options).await.unwrap());
+        }
+        // The newest watch is read first, while all older ones are stalled. None of them loses an event.
+        for watch in watches.iter_mut().rev() {
+            for _ in 0..OBJECTS {
+                assert!(matches!(watch.next().await, Some(Ok(WatchEvent::Added(_)))));
+            }
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, reading).await.unwrap();
+}
