@@ -248,7 +248,9 @@ pub async fn serve_connection<S: PeerStream>(
         .keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
         .initial_stream_window_size(4 << 20)
-        .initial_connection_window_size(8 << 20)
+        // Covers the windows of all 200 streams that hyper allows, so that appends and snapshots that wait for the disk
+        // cannot block heartbeats and votes.
+        .initial_connection_window_size(200 * (4 << 20))
         // Each frame is a write of its own.
         .max_frame_size(128 << 10)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
