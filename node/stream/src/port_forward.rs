@@ -1,6 +1,7 @@
 //! Port-forward: pairs of SPDY streams or of a WebSocket's channels, one for data and one for an error.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::task::TaskTracker;
 
 use crate::exec::AFTER_GONE;
 use crate::outgoing::Outgoing;
@@ -35,6 +37,9 @@ const PAIR_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pairs half made at once; a client makes its pairs one after another.
 const MAX_UNPAIRED: usize = 64;
 const CHUNK_BYTES: usize = 32 * 1024;
+/// How long a connection whose pod does not read may block the other connections of its session before it is closed.
+/// Kubernetes clients have no per-stream flow control, so the session can only wait for that connection or drop it.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What error messages name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -147,13 +152,14 @@ async fn serve_channels<Io, P>(
     }
     let gone = wire.gone();
     let session = async move {
+        let open = TaskTracker::new();
         let mut forwards = Vec::new();
         for pair in pairs {
             // Each channel begins with the port that it is for.
             let port = Bytes::copy_from_slice(&pair.port.to_le_bytes());
             let _ = pair.data.send(port.clone()).await;
             let _ = pair.error.send(port).await;
-            forwards.push(forward(pair, &backend, &options));
+            forwards.push(forward(pair, &backend, &options, &open));
         }
         // What the client has sent before it went is still for the pod.
         let given_up = async {
@@ -179,6 +185,7 @@ where
         let options = Arc::new(options);
         // Owns the forwarded connections: they end with the session.
         let mut forwards = JoinSet::new();
+        let open = TaskTracker::new();
         let mut unpaired = Unpaired::default();
         loop {
             let next = async {
@@ -203,8 +210,8 @@ where
                 Added::Waiting => sender.reply().await,
                 Added::Pair(pair) => {
                     sender.reply().await;
-                    let (backend, options) = (backend.clone(), options.clone());
-                    forwards.spawn(async move { forward(pair, &*backend, &options).await });
+                    let (backend, options, open) = (backend.clone(), options.clone(), open.clone());
+                    forwards.spawn(async move { forward(pair, &*backend, &options, &open).await });
                 }
                 Added::Refused(why) => {
                     tracing::debug!(why, "a port-forward stream was refused");
@@ -307,22 +314,54 @@ impl Unpaired {
     }
 }
 
-async fn forward<P: PortForwardBackend>(pair: Pair, backend: &P, options: &PortForwardOptions) {
+/// Copies the client's data to the pod, then closes that direction.
+///
+/// # Errors
+/// The pod's error, or `TimedOut` if the connection is stalled while others of its session are `open`.
+async fn copy_to_pod(
+    mut input: mpsc::Receiver<Bytes>,
+    mut pod: impl AsyncWrite + Unpin,
+    open: &TaskTracker,
+) -> io::Result<()> {
+    while let Some(mut bytes) = input.recv().await {
+        while !bytes.is_empty() {
+            match timeout(STALL_TIMEOUT, pod.write_buf(&mut bytes)).await {
+                Ok(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(Ok(_)) => {}
+                Ok(Err(error)) => return Err(error),
+                // The session's reader waits only for a full queue.
+                Err(_) if input.capacity() == 0 && open.len() > 1 => {
+                    let cause = format!(
+                        "the pod read no data for {} s, which blocked the session's other connections",
+                        STALL_TIMEOUT.as_secs()
+                    );
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, cause));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+    pod.shutdown().await
+}
+
+/// Forwards one connection. `open` counts the forwarded connections of the session.
+async fn forward<P: PortForwardBackend>(
+    pair: Pair,
+    backend: &P,
+    options: &PortForwardOptions,
+    open: &TaskTracker,
+) {
+    let _counted = open.token();
     let Pair {
         port,
-        mut input,
+        input,
         data,
         error,
     } = pair;
     let failed = match backend.connect(port).await {
         Ok(stream) => {
-            let (mut from_pod, mut to_pod) = tokio::io::split(stream);
-            let inward = async {
-                while let Some(bytes) = input.recv().await {
-                    to_pod.write_all(&bytes).await?;
-                }
-                to_pod.shutdown().await
-            };
+            let (mut from_pod, to_pod) = tokio::io::split(stream);
+            let inward = copy_to_pod(input, to_pod, open);
             let outward = async {
                 let mut buffer = BytesMut::new();
                 loop {
@@ -340,7 +379,7 @@ async fn forward<P: PortForwardBackend>(pair: Pair, backend: &P, options: &PortF
                     }
                 }
                 data.finish().await;
-                std::io::Result::Ok(())
+                io::Result::Ok(())
             };
             tokio::pin!(inward, outward);
             // The pod's end ends it; the client's half close does not.
@@ -351,11 +390,19 @@ async fn forward<P: PortForwardBackend>(pair: Pair, backend: &P, options: &PortF
                     Err(error) => Err(error),
                 },
             };
-            if let Err(error) = result {
-                // A program may reset its connections. kubectl would end all others for an error that it is told of.
-                tracing::debug!(port, %error, "a forwarded connection ended");
+            // Over SPDY no error is reported: kubectl would close the session's other connections too.
+            match result {
+                Ok(()) => None,
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                    tracing::warn!(pod = options.pod, port, %error, "closed a stalled port-forward connection");
+                    // A WebSocket channel has no other way to signal its end.
+                    matches!(data, Outgoing::Channel { .. }).then(|| error.to_string())
+                }
+                Err(error) => {
+                    tracing::debug!(port, %error, "a forwarded connection ended");
+                    None
+                }
             }
-            None
         }
         Err(error) => Some(error.to_string()),
     };
@@ -369,3 +416,6 @@ async fn forward<P: PortForwardBackend>(pair: Pair, backend: &P, options: &PortF
     error.finish().await;
     data.finish().await;
 }
+
+#[cfg(test)]
+mod tests;
