@@ -1,6 +1,7 @@
 //! Connections to one host: idle ones, those being made, and requests that wait for one. As Envoy has it: the newest
 //! idle connection first; a request that finds none waits, in turn, and a connection is made for it if the cluster's
-//! limit allows, or if this host has none at all; a failure to connect fails all that wait.
+//! limit allows, or if this host has none at all; a failure to connect fails all that wait. Unlike
+//! Envoy's, the pool avoids an HTTP/2 connection whose upstream withholds the connection window.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -159,6 +160,14 @@ impl Drop for StreamSlot {
             }
         }
     }
+}
+
+/// Whether a request may be put on a stalled HTTP/2 connection, which can still carry requests without a body.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stalled {
+    Avoid,
+    /// The cluster's limits allow no other connection.
+    Accept,
 }
 
 struct Multiplexed {
@@ -346,8 +355,9 @@ impl HostPool {
         let (give, take) = oneshot::channel();
         self.waiting.borrow_mut().push_back(Waiting { give, limit });
         let mut place = WaitingPlace { pool: self, take };
-        if let Some(connection) = connection {
-            self.open_one(connection);
+        match connection {
+            Some(connection) => self.open_one(connection),
+            None => self.offer_any_streams(),
         }
         let given = (&mut place.take).await;
         drop(place);
@@ -407,12 +417,12 @@ impl HostPool {
             }
         }
         if self.http2 != Some(false) {
-            return self.stream();
+            return self.stream(Stalled::Avoid);
         }
         None
     }
 
-    fn stream(&self) -> Option<Lease> {
+    fn stream(&self, stalled: Stalled) -> Option<Lease> {
         let mut shared = self.shared.borrow_mut();
         // One that is old closes with its last stream.
         shared.retain(|one| {
@@ -421,7 +431,8 @@ impl HostPool {
         let at = shared.iter().position(|one| {
             let limit = one.sender.max_streams();
             let limit = limit.map_or(self.expected_streams.get(), |it| it.min(self.max_streams));
-            let has_capacity = one.load.streams.get() < limit;
+            let has_capacity = one.load.streams.get() < limit
+                && (stalled == Stalled::Accept || !one.sender.is_stalled());
             if !has_capacity {
                 one.load.saturated.set(true);
             }
@@ -526,13 +537,23 @@ impl HostPool {
         }
     }
 
-    /// Gives streams to those that wait.
-    fn offer_streams(&self) {
+    /// Gives streams to pending requests, also on stalled connections unless a new connection is being opened.
+    fn offer_any_streams(&self) {
+        self.offer_streams(Stalled::Avoid);
+        if self.connecting.get() == 0 {
+            self.offer_streams(Stalled::Accept);
+        }
+    }
+
+    /// Gives streams to pending requests.
+    fn offer_streams(&self, stalled: Stalled) {
         loop {
             if self.waiting.borrow().is_empty() {
                 return;
             }
-            let Some(lease) = self.stream() else { return };
+            let Some(lease) = self.stream(stalled) else {
+                return;
+            };
             let Some(next) = self.waiting.borrow_mut().pop_front() else {
                 return;
             };
@@ -623,7 +644,7 @@ async fn connect(pool: Rc<HostPool>, mut occupies: Occupies) {
         sender,
         load: load.clone(),
     });
-    pool.offer_streams();
+    pool.offer_streams(Stalled::Avoid);
     // The requests that did not fit must not depend on this connection's streams, which may stall.
     pool.connect_for_waiting();
     let weak = Rc::downgrade(&pool);
@@ -661,10 +682,11 @@ async fn drive(
             if let Some(limit) = limit {
                 pool.expected_streams.set(limit.clamp(1, pool.max_streams));
             }
-            pool.offer_streams();
             if changed {
+                pool.offer_streams(Stalled::Avoid);
                 pool.connect_for_waiting();
             }
+            pool.offer_any_streams();
         }
         loop {
             deadline.set(idle_timeout.map(|timeout| {

@@ -6,6 +6,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use http::header::CONTENT_LENGTH;
@@ -29,6 +30,9 @@ use crate::net::Stream;
 
 /// Reads in one turn, so that others on the worker have theirs.
 const MAX_READS: u32 = 4;
+/// How long an upstream may leave its connection window empty before the connection counts as stalled. It is longer than
+/// a usual round trip; a false positive costs one more connection.
+const WINDOW_STALL_THRESHOLD: Duration = Duration::from_millis(250);
 
 /// Sends requests on a connection.
 #[derive(Clone)]
@@ -109,6 +113,13 @@ impl Sender {
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.0.borrow().is_open()
+    }
+
+    /// Returns whether the upstream withholds its connection window, so that no request body can be sent. Many servers do
+    /// that while a single handler is not reading its request.
+    pub(crate) fn is_stalled(&self) -> bool {
+        let since = self.0.borrow().exhausted_since;
+        since.is_some_and(|since| since.elapsed() >= WINDOW_STALL_THRESHOLD)
     }
 
     /// Returns the upstream's limit of concurrent streams, or `None` before its SETTINGS have arrived.

@@ -122,6 +122,8 @@ pub struct Connection {
     /// The next one of ours; none when all are used up.
     next: Option<u32>,
     pub(super) send_window: Window,
+    /// When `send_window` ran out, if the peer has not replenished it since.
+    pub(super) exhausted_since: Option<Instant>,
     /// DATA bytes received since the last connection-level WINDOW_UPDATE.
     unreported: u32,
     peer: Peer,
@@ -188,6 +190,7 @@ impl Connection {
             newest: 0,
             next: Some(1),
             send_window: Window::new(frame::DEFAULT_WINDOW),
+            exhausted_since: None,
             unreported: 0,
             peer: Peer {
                 initial_window: frame::DEFAULT_WINDOW,

@@ -415,6 +415,9 @@ impl Outgoing {
                 let end = last && length == self.piece.len();
                 // Both have room for it.
                 let _ = stream.send_window.take(length) && connection.send_window.take(length);
+                if connection.send_window.available() == 0 {
+                    connection.exhausted_since = Some(Instant::now());
+                }
                 let output = &mut connection.transport.output;
                 let flags = if end { flag::END_STREAM } else { 0 };
                 frame::put_head(output, length, kind::DATA, flags, handle.number);

@@ -70,11 +70,15 @@ async fn respond(
 /// Starts an HTTP/2 upstream that allows `max_streams` per connection. `/endless` streams without end, `/unread` neither
 /// reads nor responds, and other paths read the request and return [`BODY_BYTES`].
 async fn backend(max_streams: u32) -> (Upstream, Cluster) {
+    backend_with_window(max_streams, 1 << 30).await
+}
+
+async fn backend_with_window(max_streams: u32, connection_window: u32) -> (Upstream, Cluster) {
     let backend = upstream(move |stream, _| async move {
         stream.set_nodelay(true).expect("an option");
         let handshake = h2::server::Builder::new()
             .max_concurrent_streams(max_streams)
-            .initial_connection_window_size(1 << 30)
+            .initial_connection_window_size(connection_window)
             .handshake(stream);
         let mut connection = handshake.await.expect("handshake");
         while let Some(Ok((request, response))) = connection.accept().await {
@@ -267,4 +271,31 @@ fn pending_requests_do_not_wait_for_a_connection_that_has_reached_its_request_li
         let _stalled = join_all((0..3).map(|_| client.request("/endless", 0))).await;
         assert_eq!(backend.connections.get(), 3);
     });
+}
+
+#[test]
+fn a_connection_whose_upstream_withholds_its_window_is_avoided_if_limits_allow() {
+    for max_connections in [1, 2] {
+        run(async {
+            // One unread upload takes this upstream's whole connection window.
+            let (backend, mut cluster) = backend_with_window(100, 65_535).await;
+            cluster.thresholds.default.max_connections = max_connections;
+            let proxy = proxy_to(cluster).await;
+            let client = Http2Client::connect(&proxy, 65_535).await;
+            let (_response, stream) = client.post("/unread").await;
+            tokio::task::spawn_local(flood(stream));
+            wait_for_stat(&proxy, "cluster.back.upstream_rq_active", 1).await;
+            // Requests without a body are served until the pool wants another connection, and afterwards.
+            let overflowed = || stat(&proxy, "cluster.back.upstream_cx_overflow") > 0;
+            while backend.connections.get() == 1 && !overflowed() {
+                assert_served(&proxy).await;
+            }
+            assert_served(&proxy).await;
+            assert_eq!(backend.connections.get(), max_connections);
+            if max_connections > 1 {
+                let body = client.request("/", BODY_BYTES).await;
+                assert_eq!(drain(body).await.expect("body"), BODY_BYTES);
+            }
+        });
+    }
 }

@@ -443,6 +443,7 @@ impl Connection {
             if !self.send_window.change(i64::from(more)) {
                 return Err(fault(Reason::FLOW_CONTROL_ERROR, "a window is too large"));
             }
+            self.exhausted_since = None;
             self.unblock();
             return Ok(());
         }
