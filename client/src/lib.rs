@@ -12,6 +12,7 @@
 //!
 //! Deliberately absent: caching of reads, and the REST form of the API.
 
+mod authentication;
 mod binding;
 mod call;
 mod client;
@@ -21,6 +22,7 @@ mod connect;
 mod error;
 mod event;
 mod informer;
+pub mod kubeconfig;
 mod mesh;
 mod page;
 mod tls;

@@ -1,0 +1,87 @@
+//! Per-request authentication: adds the headers of [`Credentials`] to every call of a [`Client`].
+
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+
+use http::{HeaderMap, Request};
+use tonic::body::Body;
+use tonic::transport;
+use tower_service::Service;
+
+use crate::client::{Client, ClientConfig};
+use crate::error::Error;
+use crate::kubeconfig::Credentials;
+
+impl Client {
+    /// Creates a client that sends the bearer token and the impersonation headers of `credentials` with every call. Take
+    /// both arguments from the same [`ClusterAccess`](crate::kubeconfig::ClusterAccess).
+    pub fn with_credentials(
+        config: ClientConfig,
+        credentials: Arc<Credentials>,
+    ) -> Result<Client, Error> {
+        let client = Client::new(config)?;
+        client.servers.authentication.0.get_or_init(|| credentials);
+        Ok(client)
+    }
+}
+
+/// A client's credentials. It is empty for a client that authenticates with TLS alone.
+#[derive(Default)]
+pub(crate) struct Authentication(OnceLock<Arc<Credentials>>);
+
+/// The headers of one call.
+pub(crate) struct Headers(Option<Arc<HeaderMap>>);
+
+impl Authentication {
+    /// Returns the headers for a call. This may run an interactive exec plugin, so it must precede the call's deadline.
+    pub(crate) async fn headers(&self) -> Result<Headers, Error> {
+        let Some(credentials) = self.0.get() else {
+            return Ok(Headers(None));
+        };
+        match credentials.headers().await {
+            Ok(headers) => Ok(Headers(Some(headers))),
+            Err(error) => Err(Error::Request(error.to_string())),
+        }
+    }
+
+    /// Returns `error`, after discarding the cached credentials if the server has rejected them.
+    pub(crate) fn observe(&self, error: Error) -> Error {
+        if let Some(credentials) = self.0.get()
+            && error.status().is_some_and(|status| status.code == 401)
+        {
+            credentials.invalidate();
+        }
+        error
+    }
+}
+
+impl Headers {
+    pub(crate) fn attach(&self, inner: transport::Channel) -> Channel {
+        let headers = self.0.clone();
+        Channel { inner, headers }
+    }
+}
+
+/// A channel to one server that adds the call's headers to its requests.
+#[derive(Clone)]
+pub(crate) struct Channel {
+    inner: transport::Channel,
+    headers: Option<Arc<HeaderMap>>,
+}
+
+impl Service<Request<Body>> for Channel {
+    type Response = <transport::Channel as Service<Request<Body>>>::Response;
+    type Error = transport::Error;
+    type Future = <transport::Channel as Service<Request<Body>>>::Future;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Some(headers) = &self.headers {
+            request.headers_mut().extend(HeaderMap::clone(headers));
+        }
+        self.inner.call(request)
+    }
+}

@@ -1,0 +1,47 @@
+//! Kubeconfig errors. None of them contains a credential.
+
+use std::io;
+use std::path::PathBuf;
+
+/// Why a kubeconfig cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum KubeconfigError {
+    #[error("failed to read kubeconfig {}: {cause}", path.display())]
+    Read { path: PathBuf, cause: io::Error },
+
+    #[error("failed to parse kubeconfig {}: {cause}", path.display())]
+    Parse { path: PathBuf, cause: String },
+
+    #[error(
+        "kubeconfig {files} sets no current-context; select one with `kubectl config use-context`"
+    )]
+    NoCurrentContext { files: String },
+
+    #[error("{kind} {name:?} is not defined in kubeconfig {files}, which has {defined:?}")]
+    Undefined {
+        kind: &'static str,
+        name: String,
+        files: String,
+        defined: Vec<String>,
+    },
+
+    /// `entry` names a cluster or user, and the file that defines it.
+    #[error("{entry}: {cause}")]
+    Invalid { entry: String, cause: String },
+
+    /// A setting that kubectl honours and this client does not implement.
+    #[error("{entry}: {setting} is not supported; {alternative}")]
+    Unsupported {
+        entry: String,
+        setting: &'static str,
+        alternative: &'static str,
+    },
+
+    #[error("{entry}: exec plugin {} {cause}", command.display())]
+    Exec {
+        entry: String,
+        command: PathBuf,
+        cause: String,
+    },
+}
