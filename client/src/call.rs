@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tonic::Code;
 use tonic::transport::Channel;
 
+use crate::authentication::{self, Authentication};
 use crate::connect::{self, Dialer, was_not_sent};
 use crate::error::{Error, status_of};
 
@@ -43,6 +44,7 @@ pub(crate) struct Servers {
     /// The server that answered last.
     preferred: AtomicUsize,
     deadline: Duration,
+    pub(crate) authentication: Authentication,
 }
 
 /// What to do after an attempt failed.
@@ -78,6 +80,7 @@ impl Servers {
             channels,
             preferred: AtomicUsize::new(0),
             deadline,
+            authentication: Authentication::default(),
         })
     }
 
@@ -107,9 +110,10 @@ impl Servers {
         send: F,
     ) -> Result<T, Error>
     where
-        F: Fn(Channel, Duration) -> Answer,
+        F: Fn(authentication::Channel, Duration) -> Answer,
         Answer: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
+        let headers = self.authentication.headers().await?;
         let deadline = Instant::now() + self.deadline;
         let mut back_off = BACK_OFF_FIRST;
         let mut last: Option<Error> = None;
@@ -123,7 +127,7 @@ impl Servers {
                 Repeat::Safe => remaining.min(READ_ATTEMPT_DEADLINE),
                 Repeat::Unsafe => remaining,
             };
-            let sending = send(self.channels[index].clone(), allowed);
+            let sending = send(headers.attach(self.channels[index].clone()), allowed);
             let verdict = match tokio::time::timeout(allowed, sending).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => self.judge(operation, repeat, index, &status),
@@ -144,7 +148,7 @@ impl Servers {
                 }
             };
             match verdict {
-                Verdict::Return(error) => return Err(error),
+                Verdict::Return(error) => return Err(self.authentication.observe(error)),
                 Verdict::Again {
                     elsewhere,
                     pause,

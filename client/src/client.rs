@@ -6,10 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
-use tonic::transport::Channel;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
 
+use crate::authentication::Channel;
 use crate::call::{CALL_DEADLINE, Repeat, Servers};
 use crate::connect::{Dialer, tcp_dialer};
 use crate::error::Error;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tonic::transport::Channel;
 use trireme_identity::Proof;
 
+use crate::authentication::Channel;
 use crate::call::{CALL_DEADLINE, Repeat, Servers};
 use crate::client::{Client, timed};
 use crate::connect::{Dialer, server_name};

@@ -1,8 +1,8 @@
 //! The mesh: what its members have, and what their requests would meet.
 
 use futures_util::future::BoxFuture;
-use tonic::transport::Channel;
 
+use crate::authentication::Channel;
 use crate::call::Repeat;
 use crate::client::{Client, timed};
 use crate::error::Error;

@@ -5,10 +5,10 @@ use std::future::poll_fn;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, Limited};
-use tonic::transport::Channel;
 use tower_service::Service as _;
 use trireme_model::status::Status;
 
+use crate::authentication::Channel;
 use crate::call::Repeat;
 use crate::client::Client;
 use crate::error::Error;
