@@ -1,6 +1,7 @@
 //! The gRPC form: the same typed requests as REST, from other messages.
 
 mod health;
+mod permission;
 mod resources;
 mod services;
 
@@ -13,6 +14,7 @@ use trireme_proto::v1::resources_server::ResourcesServer;
 
 use crate::api::Api;
 use crate::respond::{MAX_WARNING_BYTES, MAX_WARNINGS};
+pub use permission::Permission;
 pub use services::GrpcServices;
 
 /// Where the Kubernetes Status of an error travels, as JSON.

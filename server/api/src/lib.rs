@@ -64,7 +64,7 @@ pub use api::{Api, ConfigError, bootstrap_objects};
 pub use audit::{Audit, AuditLog};
 pub use authenticate::MeshToken;
 pub use config::{ApiConfig, Limits};
-pub use grpc::GrpcServices;
+pub use grpc::{GrpcServices, Permission};
 pub use identity::{Identity, MASTERS, NODES};
 pub use respond::{Body, BodyError};
 pub use serve::{Listener, Port, serve};

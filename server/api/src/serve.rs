@@ -359,6 +359,8 @@ async fn grpc_of(
                 request.extensions_mut().insert(token);
             }
             request.extensions_mut().insert(identity);
+            // For `Permission::require`: the services are built before the API that authorizes their calls.
+            request.extensions_mut().insert(api.clone());
             if let Some(asker) = asker {
                 request.extensions_mut().insert(Asker(asker));
             }

@@ -1,0 +1,85 @@
+//! RBAC for operations that have no Kubernetes API: cluster status, backups, key rotation.
+//!
+//! Each operation is a verb on a virtual resource in the API group `trireme.io`, which exists only in RBAC rules. They are
+//! not `nonResourceURLs`, because monitoring roles commonly grant all of those. Only operations that reveal no secret use
+//! `get`, so a read-only wildcard role grants nothing more. `docs/identity.md` lists the rules.
+
+use std::sync::Arc;
+
+use tonic::Request;
+use trireme_model::status::Status;
+
+use crate::api::Api;
+use crate::authorize::Attributes;
+use crate::identity::Identity;
+
+const GROUP: &str = "trireme.io";
+
+/// An operation that RBAC grants individually.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Permission<'a> {
+    ServerStatus,
+    AddServer,
+    RemoveServer,
+    /// Reading a server's unfiltered share of the dashboard's data, as the other servers do for their users.
+    ProxyDashboard,
+    /// A backup contains every Secret, so this is a write verb.
+    Backup,
+    EncryptionStatus,
+    RotateEncryptionKey,
+    RotateCa,
+    MeshStatus,
+    /// Explaining the requests of the workloads in one namespace.
+    ExplainRoute {
+        namespace: &'a str,
+    },
+}
+
+impl<'a> Permission<'a> {
+    fn attributes(self) -> Attributes<'a> {
+        let (verb, resource) = match self {
+            Permission::ServerStatus => ("get", "servers"),
+            Permission::AddServer => ("create", "servers"),
+            Permission::RemoveServer => ("delete", "servers"),
+            Permission::ProxyDashboard => ("proxy", "servers"),
+            Permission::Backup => ("create", "backups"),
+            Permission::EncryptionStatus => ("get", "encryptionkeys"),
+            Permission::RotateEncryptionKey => ("rotate", "encryptionkeys"),
+            Permission::RotateCa => ("rotate", "certificateauthorities"),
+            Permission::MeshStatus => ("get", "proxies"),
+            Permission::ExplainRoute { .. } => ("get", "routes"),
+        };
+        let namespace = match self {
+            Permission::ExplainRoute { namespace } if !namespace.is_empty() => Some(namespace),
+            _ => None,
+        };
+        Attributes {
+            verb,
+            group: GROUP,
+            resource,
+            namespace,
+            ..Attributes::default()
+        }
+    }
+
+    /// Checks that `user` has this permission.
+    ///
+    /// # Errors
+    /// A 403 that names the missing rule, or a 401 for an anonymous user.
+    pub fn check(self, api: &Api, user: &Identity) -> Result<(), Status> {
+        api.authorizer.check(user, &self.attributes())
+    }
+
+    /// Checks that the caller of a gRPC method has this permission.
+    ///
+    /// # Errors
+    /// The gRPC form of the errors of [`check`](Self::check).
+    pub fn require<T>(self, request: &Request<T>) -> Result<(), tonic::Status> {
+        let extensions = request.extensions();
+        let checked = match (extensions.get::<Arc<Api>>(), extensions.get::<Identity>()) {
+            (Some(api), Some(user)) => self.check(api, user),
+            _ => Err(Status::unauthorized()),
+        };
+        checked.map_err(|status| super::status(&status))
+    }
+}
