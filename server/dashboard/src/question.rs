@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use http::Uri;
 use serde::{Deserialize, Serialize};
-use trireme_api::{Api, Identity};
+use trireme_api::{Api, Identity, Permission};
 use trireme_model::kinds::POD;
 use trireme_model::status::Status;
 use trireme_xds::report::{Call, Filter, MAX_TEXT_BYTES};
@@ -152,7 +152,8 @@ pub async fn answer(
     let query = uri.query().unwrap_or_default().as_bytes();
     let mut query = Query(form_urlencoded::parse(query).into_owned().collect());
     if let Some(question) = question.strip_prefix(PARTS) {
-        return part(hub, who, question, &query);
+        Permission::ProxyDashboard.check(api, who)?;
+        return part(hub, question, &query);
     }
     // Any question may open connections, which are closed after the last.
     hub.ask(|_, _| ());
@@ -230,11 +231,8 @@ pub async fn answer(
     }
 }
 
-fn part(hub: &Hub, who: &Identity, question: &str, query: &Query) -> Result<Vec<u8>, Status> {
+fn part(hub: &Hub, question: &str, query: &Query) -> Result<Vec<u8>, Status> {
     match question {
-        _ if !who.is_master() => Err(Status::forbidden_path(
-            "only servers ask each other for their parts",
-        )),
         "traffic" => json(query.traffic(hub)?),
         "tap" => json(query.tap(hub)?),
         "traces" => json(query.traces(hub)?),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
-use trireme_api::Identity;
+use trireme_api::Permission;
 use trireme_client::JoinToken;
 use trireme_identity::{Authority, Credential, Guests, Proof, Subject};
 use trireme_model::range::Range;
@@ -142,7 +142,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<AddServerRequest>,
     ) -> Result<Response<AddServerReply>, Status> {
-        authorize(&request)?;
+        Permission::AddServer.require(&request)?;
         let Some(server) = request.into_inner().server else {
             return Err(Status::invalid_argument("server is missing"));
         };
@@ -184,7 +184,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<RemoveServerRequest>,
     ) -> Result<Response<RemoveServerReply>, Status> {
-        authorize(&request)?;
+        Permission::RemoveServer.require(&request)?;
         let id = request.into_inner().id;
         if let Some(leader) = self.other_leader()? {
             let reply = self.peers.remove_server(&leader, id).await?;
@@ -228,7 +228,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<SetAuthorityRequest>,
     ) -> Result<Response<SetAuthorityReply>, Status> {
-        authorize(&request)?;
+        Permission::RotateCa.require(&request)?;
         let SetAuthorityRequest { ca_pem, ca_key_pem } = request.into_inner();
         let next = Credential {
             certificate_pem: ca_pem,
@@ -245,7 +245,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        authorize(&request)?;
+        Permission::Backup.require(&request)?;
         let without_key = request.into_inner().without_key;
         let barrier = self.replica.read_barrier().await;
         barrier.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -258,7 +258,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<SecretsRequest>,
     ) -> Result<Response<SecretsReply>, Status> {
-        authorize(&request)?;
+        Permission::EncryptionStatus.require(&request)?;
         let barrier = self.replica.read_barrier().await;
         barrier.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(self.keyring.standing()?))
@@ -268,7 +268,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<RotateSecretsRequest>,
     ) -> Result<Response<RotateSecretsReply>, Status> {
-        authorize(&request)?;
+        Permission::RotateEncryptionKey.require(&request)?;
         self.keyring.rotate().await?;
         Ok(Response::new(RotateSecretsReply {}))
     }
@@ -277,7 +277,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusReply>, Status> {
-        authorize(&request)?;
+        Permission::ServerStatus.require(&request)?;
         let only_this = request.into_inner().only_this_server;
         let status = self.replica.status();
         let own = self.own_status();
@@ -506,18 +506,6 @@ fn check_name(name: &str) -> Result<(), Status> {
     Err(Status::invalid_argument(format!(
         "name {name:?} must be at most 63 lower case letters, digits, '-' or '.', and begin and end with a letter or digit"
     )))
-}
-
-/// Membership is for cluster administrators and for the servers themselves.
-fn authorize<T>(request: &Request<T>) -> Result<(), Status> {
-    match request.extensions().get::<Identity>() {
-        Some(identity) if identity.is_master() => Ok(()),
-        Some(identity) => Err(Status::permission_denied(format!(
-            "user {:?} may not manage servers; members of system:masters may",
-            identity.user
-        ))),
-        None => Err(Status::unauthenticated("a client certificate is needed")),
-    }
 }
 
 fn membership(error: MembershipError) -> Status {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use tonic::{Request, Response, Status};
-use trireme_api::Identity;
+use trireme_api::Permission;
 use trireme_proto::v1::mesh_server::Mesh;
 use trireme_proto::v1::{
     ExplainRouteReply, ExplainRouteRequest, MeshKind, MeshServer, MeshStatusReply,
@@ -33,7 +33,7 @@ impl Mesh for MeshService {
         &self,
         request: Request<MeshStatusRequest>,
     ) -> Result<Response<MeshStatusReply>, Status> {
-        authorize(&request)?;
+        Permission::MeshStatus.require(&request)?;
         let mut reply = self.own();
         if !request.into_inner().only_this_server {
             let status = self.replica.status();
@@ -70,7 +70,8 @@ impl Mesh for MeshService {
         &self,
         request: Request<ExplainRouteRequest>,
     ) -> Result<Response<ExplainRouteReply>, Status> {
-        authorize(&request)?;
+        let namespace = &request.get_ref().from_namespace;
+        Permission::ExplainRoute { namespace }.require(&request)?;
         crate::explain::explain(&self.source, &request.into_inner()).map(Response::new)
     }
 }
@@ -108,17 +109,5 @@ fn wire(server: &str, workload: WorkloadStatus) -> MeshWorkload {
         user_agent: workload.user_agent,
         connected_at: connected.map_or(0, |connected| connected.as_secs()),
         kinds: kinds.collect(),
-    }
-}
-
-/// All workloads' routes and refusals are for cluster administrators and for the servers.
-fn authorize<T>(request: &Request<T>) -> Result<(), Status> {
-    match request.extensions().get::<Identity>() {
-        Some(identity) if identity.is_master() => Ok(()),
-        Some(identity) => Err(Status::permission_denied(format!(
-            "user {:?} may not see the whole mesh; members of system:masters may",
-            identity.user
-        ))),
-        None => Err(Status::unauthenticated("a client certificate is needed")),
     }
 }
