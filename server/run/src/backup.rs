@@ -18,6 +18,7 @@ mod stream;
 pub use file::{Backup, Header};
 pub use restore::{Restore, restore};
 pub use schedule::Schedule;
+pub(crate) use schedule::cluster_id;
 pub(crate) use stream::{Parts, send};
 
 use std::io::{self, Write};
@@ -34,6 +35,7 @@ pub(crate) fn write(
     replica: &Replica,
     identity: &Identity,
     root: &Root,
+    scheduled_by: &str,
     out: &mut dyn Write,
 ) -> io::Result<Header> {
     let mut written = Err(io::Error::other("the state was not lent"));
@@ -56,6 +58,7 @@ pub(crate) fn write(
                         true => Root::default(),
                         false => root.clone(),
                     },
+                    scheduled_by: scheduled_by.to_owned(),
                 };
                 let pairs = view.scan(&[], &[0xFF]);
                 file::write(

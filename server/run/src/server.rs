@@ -169,6 +169,7 @@ pub async fn run(
     let service_account_key_pem = directory
         .read("tls/service-account-key.pem")?
         .context("tls/service-account-key.pem is missing from the data directory")?;
+    let cluster_id = crate::backup::cluster_id(&service_account_key_pem);
     let cluster = ClusterService {
         directory: directory.clone(),
         identity: identity.clone(),
@@ -257,7 +258,13 @@ pub async fn run(
     tokio::spawn(credentials.clone().keep(ended.clone()));
     if let Some(schedule) = options.backups {
         let root = keyring.root(schedule.without_key);
-        let making = schedule.run(replica.clone(), identity.clone(), root, ended.clone());
+        let making = schedule.run(
+            replica.clone(),
+            identity.clone(),
+            cluster_id,
+            root,
+            ended.clone(),
+        );
         tokio::spawn(making);
     }
     tokio::spawn(keyring.keep(replica.clone(), ended.clone()));

@@ -39,6 +39,22 @@ pub struct Header {
     pub ipv6: String,
     #[serde(default)]
     pub secrets: Root,
+    /// ID of the cluster whose schedule wrote this backup. Empty for `trireme backup save` and before version 0.2.0.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub scheduled_by: String,
+}
+
+impl Header {
+    /// Reads a backup's header without verifying its checksum.
+    pub(super) fn read(path: &Path) -> io::Result<Header> {
+        let mut lines = BufReader::new(File::open(path)?.take(LINE_MAX_BYTES)).lines();
+        match (lines.next().transpose()?, lines.next().transpose()?) {
+            (Some(magic), Some(json)) if magic.starts_with(MAGIC) => {
+                Ok(serde_json::from_str(&json)?)
+            }
+            _ => Err(not_ours("it is not a backup of trireme".to_owned())),
+        }
+    }
 }
 
 pub type Pair = (Bytes, Bytes);
@@ -209,6 +225,7 @@ mod tests {
             cluster_dns: "169.254.20.10".into(),
             ipv6: "fd42::/56,fd43::/112".into(),
             secrets: Root::default(),
+            scheduled_by: String::new(),
         }
     }
 

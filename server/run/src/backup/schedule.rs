@@ -1,14 +1,18 @@
-//! Backups that a server makes by itself.
+//! Scheduled backups and their retention.
 
-use std::io;
+use std::fs::OpenOptions;
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
+use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 use trireme_raft::Replica;
 
+use super::{Backup, Header};
 use crate::directory::Identity;
 use crate::secrets::root::Root;
 
@@ -18,6 +22,8 @@ const TIME: &str = "%Y%m%dT%H%M%SZ";
 const TIME_BYTES: usize = "20260131T120000Z".len();
 /// After one that failed.
 const RETRY: Duration = Duration::from_secs(300);
+/// File names tried for one backup. Each cluster that has a server of the same name can take one in the same second.
+const MAX_NAME_ATTEMPTS: i64 = 60;
 
 /// Every server makes its own, so that each of them has one when the others are lost.
 #[derive(Clone, Debug)]
@@ -30,21 +36,38 @@ pub struct Schedule {
     pub without_key: bool,
 }
 
+/// Returns the ID that marks a cluster's scheduled backups: a digest of its service account signing key. That key survives
+/// CA rotation and `trireme recover`. A restored cluster has a new one, so it keeps the backups of the original.
+pub(crate) fn cluster_id(service_account_key_pem: &str) -> String {
+    let digest = Sha256::new()
+        .chain_update("trireme cluster ID\n")
+        .chain_update(service_account_key_pem.trim())
+        .finalize();
+    let bytes = digest.iter().take(16);
+    bytes.map(|byte| format!("{byte:02x}")).collect()
+}
+
 impl Schedule {
     pub(crate) async fn run(
         self,
         replica: Arc<Replica>,
         identity: Identity,
+        cluster_id: String,
         root: Root,
         ended: CancellationToken,
     ) {
-        let mut pause = self.due(&identity.name);
+        let series = Series {
+            schedule: self.clone(),
+            server: identity.name.clone(),
+            cluster_id,
+        };
+        let mut pause = series.due();
         loop {
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = ended.cancelled() => return,
             }
-            pause = match self.make(&replica, &identity, &root).await {
+            pause = match make(&series, &replica, &identity, &root).await {
                 Ok(path) => {
                     tracing::info!(file = %path.display(), "backup written");
                     self.every
@@ -57,38 +80,86 @@ impl Schedule {
             };
         }
     }
+}
 
-    async fn make(
+async fn make(
+    series: &Series,
+    replica: &Arc<Replica>,
+    identity: &Identity,
+    root: &Root,
+) -> io::Result<PathBuf> {
+    replica.read_barrier().await.map_err(io::Error::other)?;
+    let (series, replica) = (series.clone(), replica.clone());
+    let (identity, root) = (identity.clone(), root.clone());
+    let writing = tokio::task::spawn_blocking(move || {
+        series.add(Timestamp::now(), |out| {
+            super::write(&replica, &identity, &root, &series.cluster_id, out).map(drop)
+        })
+    });
+    writing.await.map_err(io::Error::other)?
+}
+
+/// The scheduled backups of one server of one cluster. Other servers and clusters may share the directory.
+#[derive(Clone)]
+struct Series {
+    schedule: Schedule,
+    server: String,
+    cluster_id: String,
+}
+
+impl Series {
+    /// Writes a backup and verifies it. Only then are older ones deleted.
+    fn add(
         &self,
-        replica: &Arc<Replica>,
-        identity: &Identity,
-        root: &Root,
+        now: Timestamp,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<PathBuf> {
-        replica.read_barrier().await.map_err(io::Error::other)?;
-        let (schedule, replica, identity) = (self.clone(), replica.clone(), identity.clone());
-        let root = root.clone();
-        let writing = tokio::task::spawn_blocking(move || {
-            std::fs::create_dir_all(&schedule.directory)?;
-            let time = Timestamp::now().strftime(TIME);
-            let path = schedule
-                .directory
-                .join(format!("{}-{time}{EXTENSION}", identity.name));
-            trireme_files::fill(&path, |out| super::write(&replica, &identity, &root, out))?;
-            let mut made = made(&schedule.directory, &identity.name)?;
-            made.truncate(made.len().saturating_sub(schedule.keep));
-            for old in made {
-                std::fs::remove_file(old)?;
-            }
-            Ok(path)
-        });
-        writing.await.map_err(io::Error::other)?
+        std::fs::create_dir_all(&self.schedule.directory)?;
+        let path = self.reserve(now)?;
+        if let Err(error) = trireme_files::fill(&path, write).and_then(|()| Backup::open(&path)) {
+            std::fs::remove_file(&path).ok();
+            return Err(error);
+        }
+        // The backup is valid even if this fails, and repeating it early would only fill the disk.
+        if let Err(error) = self.prune(&path) {
+            let directory = self.schedule.directory.display();
+            tracing::warn!(%error, %directory, "failed to delete old backups");
+        }
+        Ok(path)
     }
 
-    /// When the next is due, by the newest that there is: a server that restarts often makes no more of them.
-    fn due(&self, name: &str) -> Duration {
-        let newest = made(&self.directory, name)
-            .ok()
-            .and_then(|mut made| made.pop());
+    /// Returns an unused file name, reserved by creating the temporary file that `trireme_files::fill` writes.
+    fn reserve(&self, now: Timestamp) -> io::Result<PathBuf> {
+        for seconds in 0..MAX_NAME_ATTEMPTS {
+            let time = (now + SignedDuration::from_secs(seconds)).strftime(TIME);
+            let name = format!("{}-{time}{EXTENSION}", self.server);
+            let path = self.schedule.directory.join(&name);
+            let temporary = path.with_file_name(name + trireme_files::BESIDE);
+            let mut options = OpenOptions::new();
+            options.write(true).create_new(true).mode(0o600);
+            match options.open(&temporary) {
+                Ok(_) if !path.exists() => return Ok(path),
+                Ok(_) => std::fs::remove_file(&temporary)?,
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Err(io::Error::other(format!(
+            "the next {MAX_NAME_ATTEMPTS} file names are in use"
+        )))
+    }
+
+    /// Deletes the oldest backups beyond the limit, but never `written`, which sorts first after the clock was set back.
+    fn prune(&self, written: &Path) -> io::Result<()> {
+        let mut older = self.list()?;
+        older.retain(|path| path != written);
+        older.truncate((older.len() + 1).saturating_sub(self.schedule.keep));
+        older.iter().try_for_each(std::fs::remove_file)
+    }
+
+    /// Returns the time until the next backup, counted from the newest, so that restarts cause no additional ones.
+    fn due(&self) -> Duration {
+        let newest = self.list().ok().and_then(|mut paths| paths.pop());
         let written = newest.and_then(|newest| std::fs::metadata(newest).ok()?.modified().ok());
         let Some(written) = written else {
             return Duration::ZERO;
@@ -97,50 +168,106 @@ impl Schedule {
         let age = SystemTime::now()
             .duration_since(written)
             .unwrap_or(Duration::ZERO);
-        self.every.saturating_sub(age)
+        self.schedule.every.saturating_sub(age)
     }
-}
 
-/// This server's, the oldest first. Others may write into the same directory.
-fn made(directory: &Path, name: &str) -> io::Result<Vec<PathBuf>> {
-    let mut made = Vec::new();
-    for entry in std::fs::read_dir(directory)? {
-        let entry = entry?;
-        let file = entry.file_name();
-        let time = file.to_str().and_then(|file| {
-            file.strip_prefix(name)?
-                .strip_prefix('-')?
-                .strip_suffix(EXTENSION)
-        });
-        if time.is_some_and(|time| time.len() == TIME_BYTES && !time.contains('-')) {
-            made.push(entry.path());
+    /// Returns the backups of this series, oldest first. A file whose header does not name this cluster is not one of them.
+    fn list(&self) -> io::Result<Vec<PathBuf>> {
+        let mut paths = Vec::new();
+        for entry in std::fs::read_dir(&self.schedule.directory)? {
+            let entry = entry?;
+            let (file, path) = (entry.file_name(), entry.path());
+            let time = file.to_str().and_then(|file| {
+                file.strip_prefix(&self.server)?
+                    .strip_prefix('-')?
+                    .strip_suffix(EXTENSION)
+            });
+            if time.is_some_and(|time| time.len() == TIME_BYTES && !time.contains('-'))
+                && path.is_file()
+                && Header::read(&path).is_ok_and(|header| header.scheduled_by == self.cluster_id)
+            {
+                paths.push(path);
+            }
         }
+        paths.sort();
+        Ok(paths)
     }
-    made.sort();
-    Ok(made)
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
-    #[test]
-    fn a_server_counts_its_own_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        for name in [
-            "s1-20260131T120000Z.backup",
-            "s1-20260130T120000Z.backup",
-            "s1-20260201T120000Z.backup.new",
-            "s1-a-20260131T120000Z.backup",
-            "s1-notes.backup",
-        ] {
-            std::fs::write(folder.path().join(name), "").unwrap();
+    fn series(directory: &Path, server: &str, cluster_id: &str) -> Series {
+        Series {
+            schedule: Schedule {
+                directory: directory.to_owned(),
+                every: Duration::from_secs(3600),
+                keep: 2,
+                without_key: false,
+            },
+            server: server.to_owned(),
+            cluster_id: cluster_id.to_owned(),
         }
-        let made = made(folder.path(), "s1").unwrap();
-        let names: Vec<_> = made.iter().map(|path| path.file_name().unwrap()).collect();
-        assert_eq!(
-            names,
-            ["s1-20260130T120000Z.backup", "s1-20260131T120000Z.backup"]
-        );
+    }
+
+    fn at(hour: i64) -> Timestamp {
+        Timestamp::from_second(hour * 3600).unwrap()
+    }
+
+    fn add(series: &Series, hour: i64) -> PathBuf {
+        let header = json!({
+            "taken": "", "server": series.server, "revision": 1, "level": 1, "program": "", "cluster_cidr": "",
+            "service_cidr": "", "cluster_domain": "", "cluster_dns": "", "scheduled_by": series.cluster_id,
+        });
+        let header = serde_json::from_value(header).unwrap();
+        let write =
+            |out: &mut dyn Write| super::super::file::write(&header, std::iter::empty(), out);
+        series.add(at(hour), write).unwrap()
+    }
+
+    #[test]
+    fn retention_deletes_only_the_backups_of_this_server_and_cluster() {
+        let directory = tempfile::tempdir().unwrap();
+        let own = series(directory.path(), "s1", "ours");
+        let notes = directory.path().join("s1-19690101T000000Z.backup");
+        std::fs::write(&notes, "not a backup").unwrap();
+        let foreign = [
+            add(&series(directory.path(), "s1", "theirs"), 1),
+            add(&series(directory.path(), "s1", ""), 0),
+            add(&series(directory.path(), "s1-a", "ours"), 1),
+            notes,
+        ];
+        assert_eq!(own.due(), Duration::ZERO);
+        // The first has the same server name and time as the other cluster's.
+        let written = [1, 2, 3].map(|hour| add(&own, hour));
+        assert_eq!(own.list().unwrap(), written[1..]);
+        assert!(foreign.iter().all(|path| path.exists()));
+        assert_eq!(Header::read(&foreign[0]).unwrap().scheduled_by, "theirs");
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 6);
+        assert!(own.due() > Duration::ZERO);
+    }
+
+    #[test]
+    fn the_new_backup_survives_a_clock_that_was_set_back() {
+        let directory = tempfile::tempdir().unwrap();
+        let own = series(directory.path(), "s1", "ours");
+        let [_, newest, written] = [8, 9, 1].map(|hour| add(&own, hour));
+        assert_eq!(own.list().unwrap(), [written, newest]);
+    }
+
+    #[test]
+    fn a_failed_backup_is_an_error_and_deletes_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let own = series(directory.path(), "s1", "ours");
+        let written = [1, 2].map(|hour| add(&own, hour));
+        let full = |_: &mut dyn Write| Err(ErrorKind::StorageFull.into());
+        assert!(own.add(at(3), full).is_err());
+        let truncated = |out: &mut dyn Write| out.write_all(b"trireme backup 1\n");
+        assert!(own.add(at(4), truncated).is_err());
+        assert_eq!(own.list().unwrap(), written);
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2);
     }
 }

@@ -32,7 +32,7 @@ pub fn send(replica: Arc<Replica>, identity: Identity, root: Root) -> Parts {
             sender,
             part: Vec::with_capacity(PART_BYTES),
         };
-        if let Err(error) = super::write(&replica, &identity, &root, &mut out) {
+        if let Err(error) = super::write(&replica, &identity, &root, "", &mut out) {
             tracing::warn!(%error, "a backup was broken off");
             out.sender
                 .try_send(Err(Status::internal(error.to_string())))
