@@ -25,6 +25,7 @@ mod explain;
 mod hello;
 mod image;
 mod leave;
+mod local_path;
 mod member;
 mod memory;
 mod mesh;
@@ -43,7 +44,7 @@ mod up;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio_util::sync::CancellationToken;
 
 /// A highly available Kubernetes-compatible cluster in one program.
@@ -96,6 +97,11 @@ enum Command {
     Manual(shell::Manual),
 }
 
+/// Returns the command-line parser.
+fn command() -> clap::Command {
+    local_path::reject_urls(Arguments::command())
+}
+
 fn main() -> ExitCode {
     // A container's shim, where `trireme-shim` is missing: single-threaded, without the runtime below (it forks).
     let mut words = std::env::args().skip(1);
@@ -109,7 +115,8 @@ fn main() -> ExitCode {
     if words.next().as_deref() == Some("proxy") {
         return trireme_proxy::main(words);
     }
-    let arguments = Arguments::parse();
+    let arguments = Arguments::from_arg_matches(&command().get_matches())
+        .unwrap_or_else(|error| error.format(&mut command()).exit());
     output::start_logging(matches!(
         arguments.command,
         Command::Server(_) | Command::Node(_) | Command::Balance(_)
@@ -146,6 +153,13 @@ fn workers() -> usize {
 }
 
 fn run(command: Command) -> Result<()> {
+    if matches!(command, Command::Up(_)) {
+        // The servers and nodes that it starts inherit the environment.
+        let program = Arguments::command();
+        program
+            .get_subcommands()
+            .try_for_each(local_path::check_environment)?;
+    }
     let (large_bytes, spare_bytes) = match command {
         Command::Server(_) => (STORE_LARGE_BYTES, STORE_SPARE_BYTES),
         _ => (ALLOCATOR_LARGE_BYTES, ALLOCATOR_SPARE_BYTES),

@@ -70,7 +70,7 @@ pub struct Options {
     /// Seconds that certificates last which this server issues; each is renewed after two thirds of that
     #[arg(long, env = "TRIREME_CERTIFICATE_SECONDS", default_value_t = CERTIFICATE_LIFETIME.as_secs(), value_parser = clap::value_parser!(u64).range(15..))]
     certificate_seconds: u64,
-    /// Write a backup into this directory now and then; each server writes its own
+    /// Local directory for scheduled backups; each server writes its own. URLs are not supported
     #[arg(long, env = "TRIREME_BACKUP_DIRECTORY")]
     backup_directory: Option<PathBuf>,
     /// Minutes between them
