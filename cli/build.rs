@@ -1,8 +1,46 @@
-//! Builds the program of the built-in image statically, so that it runs in an empty root.
+//! Records the git commit, and builds the program of the built-in image statically, so that it runs in an empty root.
 
+use std::path::Path;
 use std::process::Command;
 
+/// Hexadecimal digits of the commit that are shown. `scripts/checkout.sh` compares as many.
+const COMMIT_DIGITS: usize = 12;
+
+/// Runs git on the workspace's own repository, never on one that merely contains an unpacked source tree.
+fn git(arguments: &[&str]) -> Option<String> {
+    let mut command = Command::new("git");
+    command.arg("--git-dir=../.git").args(arguments);
+    let output = command.output().ok().filter(|it| it.status.success())?;
+    Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
+}
+
+/// Returns the commit of `HEAD`, and makes cargo run this script again when `HEAD` moves.
+fn commit() -> Option<String> {
+    let watch = |name: &str, or_directory: bool| {
+        let path = git(&["rev-parse", "--git-path", name])?;
+        // Cargo would run the script on every build for a path that does not exist.
+        let mut candidates = Path::new(&path).ancestors();
+        let existing = match or_directory {
+            true => candidates.find(|it| it.exists()),
+            false => candidates.next().filter(|it| it.exists()),
+        };
+        println!("cargo:rerun-if-changed={}", existing?.display());
+        Some(())
+    };
+    watch("HEAD", false);
+    // A packed branch has no file until its next commit creates one.
+    if watch("reftable", false).is_none()
+        && let Some(branch) = git(&["symbolic-ref", "--quiet", "HEAD"])
+    {
+        watch(&branch, true);
+    }
+    let hash = git(&["rev-parse", "--verify", "--quiet", "HEAD"])?;
+    hash.get(..COMMIT_DIGITS).map(str::to_owned)
+}
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let commit = commit().unwrap_or_default();
+    println!("cargo:rustc-env=TRIREME_COMMIT={commit}");
     println!("cargo:rerun-if-changed=hello");
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?).join("hello");
     let status = Command::new(std::env::var("RUSTC")?)

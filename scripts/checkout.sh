@@ -57,6 +57,14 @@ if [ -n "$last" ] && [ "$last" != "$here" ]; then
     [ "${last%% *}" = "$PWD" ] || grep -rlZ --include='*.rs' --exclude-dir=target 'env!("CARGO_MANIFEST_DIR")' . | xargs -0r touch --
   fi
 fi
+# The commit that cli/build.rs recorded may be another checkout's, whatever the age of the files in .git.
+commit=$(git --git-dir=.git rev-parse --verify --quiet HEAD 2>/dev/null || true)
+for output in "$target"/*/build/trireme-*/output; do
+  if grep -qs '^cargo:rustc-env=TRIREME_COMMIT=' "$output" && ! grep -qx "cargo:rustc-env=TRIREME_COMMIT=${commit:0:12}" "$output"; then
+    run=${output%/output}
+    rm -rf "${run%/build/*}/.fingerprint/${run##*/}"
+  fi
+done
 rm -f "$built"
 printf '%s\n' "$here" > "$place"
 list > "$sources"

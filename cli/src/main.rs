@@ -40,6 +40,7 @@ mod shim;
 mod status;
 mod token;
 mod up;
+mod version;
 
 use std::process::ExitCode;
 
@@ -49,7 +50,7 @@ use tokio_util::sync::CancellationToken;
 
 /// A highly available Kubernetes-compatible cluster in one program.
 #[derive(Parser, Debug)]
-#[command(name = "trireme", version, about, propagate_version = true)]
+#[command(name = "trireme", version = version::display(), about, propagate_version = true)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,

@@ -182,6 +182,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     let (identity, trust) = (renewal.identity(), renewal.trust());
     tokio::spawn(renewal.keep(shutdown.clone()));
     let mut config = AgentConfig::new(&joined.name, &options.data, joined.address, identity, trust);
+    config.version = crate::version::semver();
     config.second_ip = joined.second;
     config.servers = joined.servers;
     if let Some(manifests) = options.manifests {

@@ -146,6 +146,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         }),
         authentication: options.authentication_config,
         audit: options.audit.read(),
+        version: crate::version::semver(),
     };
     trireme_server::run(options, notify::ready(), shutdown).await
 }

@@ -64,7 +64,7 @@ pub struct Server {
     pub lag: u64,
     pub healthy: bool,
     pub message: String,
-    /// The version of its program, where it says.
+    /// Its version and commit; empty if it does not report them.
     pub program: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
@@ -80,6 +80,8 @@ pub struct Node {
     pub pid: Option<u32>,
     pub ready: bool,
     pub pods: usize,
+    /// Its `kubeletVersion`.
+    pub version: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -187,6 +189,10 @@ async fn nodes(client: &Client, state: Option<&State>) -> Result<Vec<Node>> {
             }),
             ready: is_ready(node),
             pods: pods_on.get(&name).copied().unwrap_or(0),
+            version: node["status"]["nodeInfo"]["kubeletVersion"]
+                .as_str()
+                .unwrap_or_default()
+                .to_owned(),
             name,
         }
     });
@@ -281,6 +287,7 @@ fn internal_address(node: &Value) -> String {
 
 pub fn text(status: &Status) -> String {
     let pid = |pid: Option<u32>| pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string());
+    let version = |text: &str| if text.is_empty() { "-" } else { text }.to_owned();
     let servers: Vec<Vec<String>> = status
         .servers
         .iter()
@@ -310,6 +317,7 @@ pub fn text(status: &Status) -> String {
                 server
                     .cpu_percent
                     .map_or_else(|| "-".to_owned(), |percent| format!("{percent:.1}%")),
+                version(&server.program),
             ]
         })
         .collect();
@@ -323,6 +331,7 @@ pub fn text(status: &Status) -> String {
                 pid(node.pid),
                 if node.ready { "ready" } else { "not ready" }.to_owned(),
                 node.pods.to_string(),
+                version(&node.version),
             ]
         })
         .collect();
@@ -339,6 +348,7 @@ pub fn text(status: &Status) -> String {
         .collect();
     let headings = [
         "SERVER", "ADDRESS", "PID", "ROLE", "TERM", "APPLIED", "LAG", "HEALTH", "MEMORY", "CPU",
+        "VERSION",
     ];
     if !status.majority {
         return format!("{}\n{NO_MAJORITY}\n", table(&headings, &servers));
@@ -346,10 +356,17 @@ pub fn text(status: &Status) -> String {
     if !status.led {
         return format!("{}\n{NO_LEADER}\n", table(&headings, &servers));
     }
+    let omitted = match status.forbidden.join(", ") {
+        resources if resources.is_empty() => resources,
+        resources => format!("Not counted, because you may not list them: {resources}\n"),
+    };
     format!(
-        "{}\n{}\n{}\n{}\n",
+        "{}\n{}\n{}\n{omitted}{}\n",
         table(&headings, &servers),
-        table(&["NODE", "ADDRESS", "PID", "HEALTH", "PODS"], &nodes),
+        table(
+            &["NODE", "ADDRESS", "PID", "HEALTH", "PODS", "VERSION"],
+            &nodes
+        ),
         table(&["WORKLOAD", "NAMESPACE", "READY"], &workloads),
         status.level.text(),
     )

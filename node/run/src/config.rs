@@ -81,6 +81,8 @@ pub struct AgentConfig {
     pub eviction_period: Duration,
     /// The most processes and threads of a pod; where `None`, half of what the machine can have.
     pub pod_max_pids: Option<u64>,
+    /// The binary's version and commit in SemVer form, for the node's `kubeletVersion`.
+    pub version: String,
 }
 
 impl AgentConfig {
@@ -149,6 +151,7 @@ impl AgentConfig {
             eviction: Thresholds::default(),
             eviction_period: Duration::from_secs(10),
             pod_max_pids: None,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
         }
     }
 }

@@ -34,8 +34,8 @@ const STATUS_REPORT_S: i64 = 300;
 const RETRY: Duration = Duration::from_millis(500);
 /// Images listed in the status: the kubelet's nodeStatusMaxImages.
 const IMAGES_MAX: usize = 50;
-/// Kubernetes level that this node speaks, and that it is us.
-const KUBELET_VERSION: &str = concat!("v1.36.0-trireme", env!("CARGO_PKG_VERSION"));
+/// The Kubernetes version that this node implements. Trireme's version follows it in `kubeletVersion`.
+const KUBELET_VERSION_PREFIX: &str = "v1.36.0-trireme";
 const RUNTIME_VERSION: &str = "youki://0.7.0";
 
 struct Pressures {
@@ -207,7 +207,7 @@ fn status(agent: &Agent, machine: &Machine, old: Option<&Value>, now: Timestamp)
             "kernelVersion": machine.kernel,
             "osImage": machine.os_image,
             "containerRuntimeVersion": RUNTIME_VERSION,
-            "kubeletVersion": KUBELET_VERSION,
+            "kubeletVersion": format!("{KUBELET_VERSION_PREFIX}{}", agent.config.version),
             "kubeProxyVersion": "",
             "operatingSystem": "linux",
             "architecture": machine.architecture,

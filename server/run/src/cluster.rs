@@ -44,6 +44,8 @@ pub struct ClusterService {
     pub keyring: Arc<Keyring>,
     pub service_account_key_pem: String,
     pub peers: Peers,
+    /// The binary's version and commit.
+    pub version: String,
 }
 
 #[tonic::async_trait]
@@ -394,7 +396,7 @@ impl ClusterService {
             pid: std::process::id(),
             level: status.level,
             greatest_level: status.greatest_level,
-            program: env!("CARGO_PKG_VERSION").to_owned(),
+            program: self.version.clone(),
             next_level: status.rise.map_or(0, |rise| rise.level),
             next_level_seconds: status.rise.map_or(0, |rise| {
                 rise.at.saturating_duration_since(Instant::now()).as_secs()

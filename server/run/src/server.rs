@@ -98,6 +98,8 @@ pub struct ServerOptions {
     pub authentication: Option<PathBuf>,
     /// Of who asks it for what.
     pub audit: Option<AuditOptions>,
+    /// The binary's version and commit, for `trireme status`.
+    pub version: String,
 }
 
 /// This server's mesh, and whether something has changed that conditions of its objects depend on.
@@ -179,6 +181,7 @@ pub async fn run(
         keyring: keyring.clone(),
         service_account_key_pem: service_account_key_pem.clone(),
         peers: Peers::new(client_tls.clone()),
+        version: options.version.clone(),
     };
     let members = MeshSource::new();
     let registry = Registry::new();

@@ -1,0 +1,21 @@
+//! This binary's version and commit. Library crates receive them at run time, so a new commit recompiles only this crate.
+
+const RELEASE: &str = env!("CARGO_PKG_VERSION");
+/// Set by `build.rs`; empty for a build outside a git checkout.
+const COMMIT: &str = env!("TRIREME_COMMIT");
+
+/// Returns the version with the commit as SemVer build metadata: `1.2.3+0123456789ab`.
+pub fn semver() -> String {
+    match COMMIT.is_empty() {
+        true => RELEASE.to_owned(),
+        false => format!("{RELEASE}+{COMMIT}"),
+    }
+}
+
+/// Returns the text of `--version`: `1.2.3 (0123456789ab)`. Its first word is the version of the Debian package.
+pub fn display() -> &'static str {
+    match COMMIT.is_empty() {
+        true => RELEASE,
+        false => concat!(env!("CARGO_PKG_VERSION"), " (", env!("TRIREME_COMMIT"), ")"),
+    }
+}
