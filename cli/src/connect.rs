@@ -1,132 +1,321 @@
-//! A client from a kubeconfig.
+//! Selection of the cluster that a command acts on.
+//!
+//! The order is `--kubeconfig`, `--data`, `KUBECONFIG`, `~/.kube/config`, a pod's service account, and last the cluster that
+//! runs on this machine. A source that is given but unusable is an error, never a reason to try the next one.
 
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use serde_json::Value;
-use trireme_client::{Client, ClientConfig};
+use rustls::pki_types::ServerName;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use trireme_client::kubeconfig::{self, ClusterAccess, Kubeconfig};
+use trireme_client::{Client, ClientConfig, Stream};
+use trireme_server::KUBECONFIG_CONTEXT;
 
-use crate::up::API_PORT;
-use crate::up::state::{Machine, State};
+use crate::local_path;
+use crate::up::state::State;
+use crate::up::{self, API_PORT};
 
-/// Where `trireme up` keeps its cluster and a server its state, unless told otherwise.
-const HOMES: [&str; 2] = ["/var/lib/trireme/up", "/var/lib/trireme/server"];
+/// Default data directories of `trireme up` and of a server.
+const UP_DIRECTORY: &str = "/var/lib/trireme/up";
+pub const SERVER_DIRECTORY: &str = "/var/lib/trireme/server";
+const FIELD_MANAGER: &str = "trireme";
 
 #[derive(Args, Debug, Clone, Default)]
 pub struct Place {
-    /// Data directory of `trireme up`, or of a server [default: /var/lib/trireme/up, else /var/lib/trireme/server]
+    /// Act on the cluster in this data directory of `trireme up` or of a server
     #[arg(long, global = true)]
     pub data: Option<PathBuf>,
-    /// A kubeconfig instead; where neither is given, the one that KUBECONFIG names
+    /// Kubeconfig to use; takes precedence over --data [default: KUBECONFIG, else ~/.kube/config, else the cluster on this
+    /// machine]
     #[arg(long, global = true)]
     pub kubeconfig: Option<PathBuf>,
+    /// Kubeconfig context to use [default: current-context]
+    #[arg(long, global = true, value_name = "NAME")]
+    pub context: Option<String>,
+}
+
+/// The inputs of the selection other than flags.
+struct Environment {
+    kubeconfig: Option<OsString>,
+    home: Option<PathBuf>,
+    in_cluster: fn() -> Result<Option<ClusterAccess>, kubeconfig::KubeconfigError>,
+    /// Data directories in which to look for a cluster on this machine, in order.
+    directories: Vec<PathBuf>,
+}
+
+impl Environment {
+    fn of_process(directories: [&str; 2]) -> Environment {
+        Environment {
+            kubeconfig: std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()),
+            home: std::env::home_dir(),
+            in_cluster: kubeconfig::in_cluster,
+            directories: directories.map(PathBuf::from).to_vec(),
+        }
+    }
+
+    fn local_directory(&self) -> Option<&Path> {
+        let mut directories = self.directories.iter().map(PathBuf::as_path);
+        directories.find(|directory| directory.join("kubeconfig").is_file())
+    }
 }
 
 impl Place {
     pub fn client(&self) -> Result<Client> {
-        Ok(Client::new(self.config()?)?)
+        self.connect()?.client()
     }
 
-    /// Its servers, and what to show them.
-    pub fn config(&self) -> Result<ClientConfig> {
-        let path = self.path();
-        let Some(state) = self.up()? else {
-            return config(&path, Vec::new());
-        };
-        if let Some(data) = path.parent() {
-            let mut sources = state.servers().map(|it| it.data.join("kubeconfig"));
-            if let Some(source) = sources.find(|source| source.exists()) {
-                crate::up::ready::copy_kubeconfig(data, &source, state.api_port)?;
-            }
-        }
-        let address =
-            |machine: &Machine| std::net::SocketAddr::new(machine.address, API_PORT).to_string();
-        config(&path, state.servers().map(address).collect())
+    /// Selects the cluster. Call it once per command, so that every request goes to the same cluster.
+    pub fn connect(&self) -> Result<Connection> {
+        self.connect_in(&Environment::of_process([UP_DIRECTORY, SERVER_DIRECTORY]))
     }
 
-    /// The cluster of `trireme up` that this is, if it is one: its file lies beside the kubeconfig.
-    pub fn up(&self) -> Result<Option<State>> {
-        match self.path().parent() {
-            Some(data) => State::load(data),
-            None => Ok(None),
-        }
+    /// Like [`connect`](Self::connect), but on a machine that runs both, a server takes precedence over `trireme up`.
+    pub fn connect_preferring_server(&self) -> Result<Connection> {
+        self.connect_in(&Environment::of_process([SERVER_DIRECTORY, UP_DIRECTORY]))
     }
 
-    /// The cluster's CA.
-    pub fn ca_pem(&self) -> Result<String> {
-        Ok(Access::read(&self.path())?.ca_pem)
-    }
-
-    fn path(&self) -> PathBuf {
-        if let Some(kubeconfig) = &self.kubeconfig {
-            return kubeconfig.clone();
+    fn connect_in(&self, environment: &Environment) -> Result<Connection> {
+        let context = self.context.as_deref().filter(|name| !name.is_empty());
+        if let Some(file) = &self.kubeconfig {
+            refresh(file)?;
+            return Connection::new(Kubeconfig::load(file)?.select(context)?);
         }
         if let Some(data) = &self.data {
-            return data.join("kubeconfig");
+            return of_directory(data, context);
         }
-        // Several may be named, as kubectl has it: the first that exists.
-        let named = std::env::var_os("KUBECONFIG").unwrap_or_default();
-        let mut named = std::env::split_paths(&named);
-        if let Some(found) = named.find(|path| path.is_file()) {
-            return found;
+        if let Some(list) = &environment.kubeconfig {
+            local_path::check(list).with_context(|| format!("invalid KUBECONFIG {list:?}"))?;
+            let files: Vec<PathBuf> = std::env::split_paths(list).collect();
+            files.iter().try_for_each(|file| refresh(file))?;
+            let config = Kubeconfig::merge(&files)?;
+            ensure!(
+                !config.files().is_empty(),
+                "no file in KUBECONFIG {list:?} exists; correct the variable, or unset it"
+            );
+            return Connection::new(config.select(context)?);
         }
-        let homes = HOMES.map(|home| Path::new(home).join("kubeconfig"));
-        let found = homes.iter().find(|path| path.is_file());
-        found.unwrap_or(&homes[0]).clone()
+        let default = environment.home.iter().map(|it| it.join(".kube/config"));
+        let config = Kubeconfig::merge(&default.collect::<Vec<_>>())?;
+        let local = environment.local_directory();
+        if !config.is_empty() {
+            let access = config.select(context)?;
+            if let (Some(local), None) = (local, context) {
+                eprintln!(
+                    "trireme: using {} from ~/.kube/config; for the cluster on this machine, add --data {}",
+                    access.address(),
+                    local.display()
+                );
+            }
+            return Connection::new(access);
+        }
+        if context.is_none()
+            && let Some(access) = (environment.in_cluster)()?
+        {
+            return Connection::new(access);
+        }
+        match local {
+            Some(data) => of_directory(data, context),
+            None => bail!(
+                "found no kubeconfig: set --kubeconfig or KUBECONFIG, run the command as root on a server, or start a \
+                 cluster with `trireme up`"
+            ),
+        }
     }
 }
 
-/// What a kubeconfig's current user and cluster are.
-struct Access {
-    ca_pem: String,
-    certificate_pem: String,
-    key_pem: String,
-    server: String,
+/// Selects the cluster in a data directory, even if kubectl has pointed that file's `current-context` elsewhere.
+fn of_directory(data: &Path, context: Option<&str>) -> Result<Connection> {
+    let file = data.join("kubeconfig");
+    refresh(&file)?;
+    let config = Kubeconfig::load(&file).with_context(|| {
+        let data = data.display();
+        format!(
+            "failed to open the cluster in {data} (is it running? `trireme up` starts one; as root)"
+        )
+    })?;
+    let generated = Some(KUBECONFIG_CONTEXT).filter(|name| config.has_context(name));
+    Connection::new(config.select(context.or(generated))?)
 }
 
-impl Access {
-    fn read(kubeconfig: &Path) -> Result<Access> {
-        let text = std::fs::read_to_string(kubeconfig).with_context(|| {
-            format!(
-                "reading {} (is a cluster running? `trireme up` starts one; as root)",
-                kubeconfig.display()
-            )
-        })?;
-        let document: Value = serde_yaml_ng::from_str(&text)
-            .with_context(|| format!("{} is not YAML", kubeconfig.display()))?;
-        let wanted = |field: &str| format!("{} has no {field}", kubeconfig.display());
-        let cluster = &document["clusters"][0]["cluster"];
-        let user = &document["users"][0]["user"];
-        let decode = |value: &Value, field: &str| -> Result<String> {
-            let encoded = value[field].as_str().with_context(|| wanted(field))?;
-            let bytes = STANDARD.decode(encoded).with_context(|| wanted(field))?;
-            String::from_utf8(bytes).with_context(|| wanted(field))
-        };
-        let server = cluster["server"].as_str();
-        Ok(Access {
-            ca_pem: decode(cluster, "certificate-authority-data")?,
-            certificate_pem: decode(user, "client-certificate-data")?,
-            key_pem: decode(user, "client-key-data")?,
-            server: server.with_context(|| wanted("server"))?.to_owned(),
-        })
+/// Returns the cluster of `trireme up` whose directory contains `file`. Its state is readable by root only, whereas its
+/// kubeconfig belongs to the user who called `sudo`.
+fn up_beside(file: &Path) -> Result<Option<State>> {
+    let Some(data) = file.parent() else {
+        return Ok(None);
+    };
+    let unreadable = |error: &anyhow::Error| {
+        let kind = error.downcast_ref().map(std::io::Error::kind);
+        matches!(
+            kind,
+            Some(ErrorKind::PermissionDenied | ErrorKind::NotADirectory)
+        )
+    };
+    match State::load(data) {
+        Err(error) if unreadable(&error) => Ok(None),
+        state => state,
     }
 }
 
-/// A client as the kubeconfig's current user; `servers` in place of its single address where known.
+/// Copies renewed certificates into `file` if it is the kubeconfig of a cluster of `trireme up`.
+fn refresh(file: &Path) -> Result<()> {
+    if file.ends_with("kubeconfig")
+        && let Some(state) = up_beside(file)?
+    {
+        let mut sources = state.servers().map(|it| it.data.join("kubeconfig"));
+        if let Some(source) = sources.find(|source| source.exists()) {
+            up::kubeconfig::refresh(file, &source, state.api_port)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the cluster of `trireme up` that `trireme image` works on: the one in `data`, else the one next to the first
+/// file in `KUBECONFIG`, else the one in the default directory.
+pub fn local_up(data: Option<&Path>) -> Result<Option<State>> {
+    let list = std::env::var_os("KUBECONFIG").unwrap_or_default();
+    let file = std::env::split_paths(&list).find(|path| path.is_file());
+    let data = data.or(file.as_deref().and_then(Path::parent));
+    State::load(data.unwrap_or(Path::new(UP_DIRECTORY)))
+}
+
+/// The selected cluster and user.
+pub struct Connection {
+    pub access: ClusterAccess,
+    pub config: ClientConfig,
+    /// Set if the selected cluster is one that `trireme up` runs on this machine.
+    pub up: Option<State>,
+}
+
+impl Connection {
+    fn new(access: ClusterAccess) -> Result<Connection> {
+        let mut config = access.config(FIELD_MANAGER);
+        // A kubeconfig in the directory of `trireme up` may describe any cluster.
+        let up = up_beside(access.cluster_file())?;
+        let up = up.filter(|state| access.address() == up::kubeconfig::address(state.api_port));
+        // The load balancer is bypassed, so that commands work without it, unless the user changed the TLS settings.
+        if let Some(state) = &up
+            && access.ca_pem().is_some()
+            && config.servers == [access.address()]
+        {
+            let addresses = state
+                .servers()
+                .map(|it| SocketAddr::new(it.address, API_PORT));
+            config.servers = addresses.map(|address| address.to_string()).collect();
+        }
+        Ok(Connection { access, config, up })
+    }
+
+    pub fn client(&self) -> Result<Client> {
+        let credentials = self.access.credentials().clone();
+        Ok(Client::with_credentials(self.config.clone(), credentials)?)
+    }
+
+    /// Returns the value of `--namespace` if it was given, else the context's namespace.
+    pub fn namespace(&self, flag: Option<&str>) -> String {
+        flag.unwrap_or(self.access.namespace()).to_owned()
+    }
+
+    /// Returns the cluster's CA bundle. The kubeconfig's may be absent, outdated or shared with other clusters, so it is used
+    /// only with servers whose release cannot report theirs.
+    pub async fn ca_pem(&self) -> Result<String> {
+        let config = self.config.clone();
+        let tls = rustls::ClientConfig::clone(&config.tls);
+        let reported = trireme_client::authority(config.servers, tls, config.dialer).await;
+        match (reported, self.access.ca_pem()) {
+            (Err(error), Some(pem)) if error.is_unknown_call() => Ok(pem.to_owned()),
+            (reported, _) => reported.context("failed to get the cluster's CA"),
+        }
+    }
+
+    /// Opens a TLS connection for HTTP/1.1 to `server`. Get the request's headers from the credentials first.
+    pub async fn open_http1(&self, server: &str) -> Result<TlsStream<Box<dyn Stream>>> {
+        let mut tls = rustls::ClientConfig::clone(&self.config.tls);
+        tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+        let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
+        let stream = (self.config.dialer)(server.to_owned()).await?;
+        let connector = TlsConnector::from(std::sync::Arc::new(tls));
+        Ok(connector.connect(name, stream).await?)
+    }
+}
+
+/// Returns a client of `servers` that authenticates as the administrator in a server's own kubeconfig.
 pub fn client(kubeconfig: &Path, servers: Vec<String>) -> Result<Client> {
-    Ok(Client::new(config(kubeconfig, servers)?)?)
+    let access = Kubeconfig::load(kubeconfig)?.select(Some(KUBECONFIG_CONTEXT))?;
+    let mut connection = Connection::new(access)?;
+    connection.config.servers = servers;
+    connection.client()
 }
 
-fn config(kubeconfig: &Path, mut servers: Vec<String>) -> Result<ClientConfig> {
-    let access = Access::read(kubeconfig)?;
-    if servers.is_empty() {
-        let server = access.server.trim_start_matches("https://");
-        servers.push(server.trim_end_matches('/').to_owned());
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Writes a kubeconfig whose current context points to `host`, and whose generated context to `generated-host`.
+    fn write(path: &Path, host: &str) -> PathBuf {
+        let text = format!(
+            "current-context: mine
+contexts: [{{name: trireme, context: {{cluster: a}}}}, {{name: mine, context: {{cluster: b}}}}]
+clusters:
+- {{name: a, cluster: {{server: 'https://generated-{host}:1', insecure-skip-tls-verify: true}}}}
+- {{name: b, cluster: {{server: 'https://{host}:1', insecure-skip-tls-verify: true}}}}
+"
+        );
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, text).unwrap();
+        path.to_owned()
     }
-    let identity = (access.certificate_pem.as_str(), access.key_pem.as_str());
-    let tls = trireme_client::client_config(&access.ca_pem, Some(identity))?;
-    Ok(ClientConfig::new(servers, tls, "trireme"))
+
+    fn selected(place: &Place, environment: &Environment) -> String {
+        match place.connect_in(environment) {
+            Ok(connection) => connection.config.servers.join(","),
+            Err(error) => format!("{error:#}"),
+        }
+    }
+
+    #[test]
+    fn each_source_takes_precedence_over_the_next_and_none_falls_back() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |name: &str| root.path().join(name);
+        let mut place = Place::default();
+        let mut environment = Environment {
+            kubeconfig: None,
+            home: Some(path("home")),
+            in_cluster: || Ok(None),
+            directories: vec![path("up"), path("server")],
+        };
+        assert!(selected(&place, &environment).starts_with("found no kubeconfig"));
+        write(&path("server/kubeconfig"), "server");
+        assert_eq!(selected(&place, &environment), "generated-server:1");
+
+        let default = write(&path("home/.kube/config"), "home");
+        assert_eq!(selected(&place, &environment), "home:1");
+        std::fs::write(&default, "current-context: gone").unwrap();
+        assert!(selected(&place, &environment).contains("\"gone\" is not defined"));
+        std::fs::write(&default, "kind: Config").unwrap();
+        assert_eq!(selected(&place, &environment), "generated-server:1");
+
+        environment.kubeconfig = Some(path("listed").into());
+        assert!(selected(&place, &environment).starts_with("no file in KUBECONFIG"));
+        write(&path("listed"), "listed");
+        assert_eq!(selected(&place, &environment), "listed:1");
+
+        place.data = Some(path("data"));
+        assert!(selected(&place, &environment).starts_with("failed to open the cluster"));
+        write(&path("data/kubeconfig"), "data");
+        assert_eq!(selected(&place, &environment), "generated-data:1");
+
+        place.kubeconfig = Some(path("flag"));
+        assert!(selected(&place, &environment).starts_with("failed to read kubeconfig"));
+        write(&path("flag"), "flag");
+        assert_eq!(selected(&place, &environment), "flag:1");
+        place.context = Some("trireme".to_owned());
+        assert_eq!(selected(&place, &environment), "generated-flag:1");
+    }
 }

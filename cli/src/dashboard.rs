@@ -19,12 +19,11 @@ use http_body_util::{Either, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
-use tokio_rustls::TlsConnector;
 use trireme_model::status::Status;
 
-use crate::connect::Place;
+use crate::connect::{Connection, Place};
 
 /// A browser has six, and one for each shell.
 const MAX_CONNECTIONS: usize = 256;
@@ -49,16 +48,16 @@ struct Relay {
     servers: Vec<String>,
     /// The one that answered last.
     preferred: AtomicUsize,
-    tls: TlsConnector,
+    connection: Connection,
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let config = options.place.config()?;
-    let mut tls = rustls::ClientConfig::clone(&config.tls);
-    tls.alpn_protocols = vec![b"http/1.1".to_vec()];
-    let mut servers = config.servers.clone();
+    let connection = options.place.connect()?;
+    // A failing exec plugin is reported now, not in the browser.
+    connection.access.credentials().headers().await?;
+    let mut servers = connection.config.servers.clone();
     // Who may know the other servers goes on by them.
-    match trireme_client::Client::new(config)?.cluster_status().await {
+    match connection.client()?.cluster_status().await {
         Ok(status) => {
             for other in status.servers.into_iter().filter_map(|it| it.server) {
                 if !servers.contains(&other.api_address) {
@@ -73,7 +72,7 @@ pub async fn run(options: Options) -> Result<()> {
         secret: format!("{:032x}", rand::random::<u128>()),
         servers,
         preferred: AtomicUsize::new(0),
-        tls: TlsConnector::from(Arc::new(tls)),
+        connection,
     });
     let port = options.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
@@ -166,6 +165,9 @@ impl Relay {
 
     async fn pass_on(&self, mut request: Request<Incoming>) -> Result<Response<Body>> {
         let browser = hyper::upgrade::on(&mut request);
+        let credentials = self.connection.access.credentials();
+        let headers = credentials.headers().await?;
+        request.headers_mut().extend(HeaderMap::clone(&headers));
         let mut response = self.any_server().await?.send_request(request).await?;
         match response.status() {
             StatusCode::SWITCHING_PROTOCOLS => {
@@ -176,6 +178,7 @@ impl Relay {
                     anyhow::Ok(tokio::io::copy_bidirectional(&mut browser, &mut server).await?)
                 });
             }
+            StatusCode::UNAUTHORIZED => credentials.invalidate(),
             // It may be cut off from the others.
             StatusCode::SERVICE_UNAVAILABLE => _ = self.preferred.fetch_add(1, Ordering::Relaxed),
             _ => {}
@@ -202,13 +205,8 @@ impl Relay {
     }
 
     async fn connect(&self, address: &str) -> Result<SendRequest<Incoming>> {
-        let (host, _) = address.rsplit_once(':').context("it has no port")?;
-        let name =
-            rustls::pki_types::ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
-        let (sender, connection) =
-            handshake(TokioIo::new(self.tls.connect(name, stream).await?)).await?;
+        let stream = self.connection.open_http1(address).await?;
+        let (sender, connection) = handshake(TokioIo::new(stream)).await?;
         // Ends with its one response.
         tokio::spawn(connection.with_upgrades());
         Ok(sender)

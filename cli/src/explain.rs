@@ -27,9 +27,9 @@ pub struct Options {
         conflicts_with = "what_if"
     )]
     subject: Option<String>,
-    /// The pod's namespace, or that of manifests that name none
-    #[arg(long, short, default_value = "default")]
-    namespace: String,
+    /// The pod's namespace, or that of manifests that name none [default: the context's]
+    #[arg(long, short)]
+    namespace: Option<String>,
     /// Where the pods of these manifests would go, without making any; - is standard input
     #[arg(long, value_name = "FILE")]
     what_if: Option<PathBuf>,
@@ -46,14 +46,16 @@ enum Command {
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let (namespace, output) = (&options.namespace, options.output);
+    let connection = options.place.connect()?;
+    let namespace = &connection.namespace(options.namespace.as_deref());
+    let output = options.output;
     if let Some(Command::Route(route)) = options.command {
-        return route::run(&options.place.client()?, route).await;
+        return route::run(&connection, route).await;
     }
     if let Some(file) = &options.what_if {
         // What is wrong with the file is said before anybody is asked.
         let manifests = manifests::read(file, namespace)?;
-        return what_if::run(&options.place.client()?, manifests, namespace, output).await;
+        return what_if::run(&connection.client()?, manifests, namespace, output).await;
     }
     let subject = options.subject.unwrap_or_default();
     let name = subject
@@ -61,5 +63,5 @@ pub async fn run(options: Options) -> Result<()> {
         .filter(|(kind, name)| ["pod", "pods", "po"].contains(kind) && !name.is_empty())
         .map(|(_, name)| name)
         .with_context(|| format!("{subject:?} is neither pod/NAME nor `route`"))?;
-    pod::run(&options.place.client()?, namespace, name, output).await
+    pod::run(&connection.client()?, namespace, name, output).await
 }

@@ -50,6 +50,9 @@ pub struct Status {
     pub majority: bool,
     /// Whether a server leads. Without one, nodes and workloads are not known.
     pub led: bool,
+    /// Resources that the user may not list in all namespaces. They are missing from `nodes` and `workloads`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub forbidden: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -94,9 +97,8 @@ pub struct Workload {
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let client = options.place.client()?;
-    let state = options.place.up()?;
-    let status = gather(&client, state.as_ref()).await?;
+    let connection = options.place.connect()?;
+    let status = gather(&connection.client()?, connection.up.as_ref()).await?;
     match options.output {
         Format::Json => println!("{}", serde_json::to_string_pretty(&status)?),
         Format::Text => print!("{}", text(&status)),
@@ -145,12 +147,18 @@ pub async fn gather(client: &Client, state: Option<&State>) -> Result<Status> {
         nodes: Vec::new(),
         workloads: Vec::new(),
         level: Level::of(&cluster),
+        forbidden: Vec::new(),
     };
     if !status.majority {
         // Nobody can say what the state of anything else is.
         return Ok(status);
     }
-    let objects = async { anyhow::Ok((nodes(client, state).await?, workloads(client).await?)) };
+    let objects = async {
+        let mut forbidden = Vec::new();
+        let nodes = nodes(client, state, &mut forbidden).await?;
+        let workloads = workloads(client, &mut forbidden).await?;
+        anyhow::Ok((nodes, workloads, forbidden))
+    };
     let read = if status.led {
         Some(objects.await?)
     } else {
@@ -158,15 +166,29 @@ pub async fn gather(client: &Client, state: Option<&State>) -> Result<Status> {
         read.ok().and_then(Result::ok)
     };
     status.led = read.is_some();
-    (status.nodes, status.workloads) = read.unwrap_or_default();
+    (status.nodes, status.workloads, status.forbidden) = read.unwrap_or_default();
     Ok(status)
 }
 
-async fn nodes(client: &Client, state: Option<&State>) -> Result<Vec<Node>> {
-    let pods = client
-        .list(kinds::POD, &ListOptions::default())
-        .await?
-        .items;
+/// Lists all objects of a kind. If RBAC denies it, records the kind in `forbidden` and returns none.
+async fn list(client: &Client, kind: &Kind, forbidden: &mut Vec<String>) -> Result<Vec<Value>> {
+    match client.list(kind, &ListOptions::default()).await {
+        Err(error) if error.is_forbidden() => {
+            forbidden.push(kind.plural().to_owned());
+            Ok(Vec::new())
+        }
+        // A server of an older release serves fewer kinds.
+        Err(error) if error.is_not_found() => Ok(Vec::new()),
+        listed => Ok(listed?.items),
+    }
+}
+
+async fn nodes(
+    client: &Client,
+    state: Option<&State>,
+    forbidden: &mut Vec<String>,
+) -> Result<Vec<Node>> {
+    let pods = list(client, kinds::POD, forbidden).await?;
     let mut pods_on: BTreeMap<String, usize> = BTreeMap::new();
     for pod in &pods {
         let finished = matches!(
@@ -177,8 +199,8 @@ async fn nodes(client: &Client, state: Option<&State>) -> Result<Vec<Node>> {
             *pods_on.entry(node.to_owned()).or_default() += 1;
         }
     }
-    let nodes = client.list(kinds::NODE, &ListOptions::default()).await?;
-    let nodes = nodes.items.iter().map(|node| {
+    let nodes = list(client, kinds::NODE, forbidden).await?;
+    let nodes = nodes.iter().map(|node| {
         let name = meta::name(node).to_owned();
         Node {
             address: internal_address(node),
@@ -206,23 +228,16 @@ fn has_majority(servers: &[Server]) -> bool {
     2 * answering.count() > voters.count()
 }
 
-async fn workloads(client: &Client) -> Result<Vec<Workload>> {
+async fn workloads(client: &Client, forbidden: &mut Vec<String>) -> Result<Vec<Workload>> {
     let mut workloads = Vec::new();
     for kind in [
         kinds::DEPLOYMENT,
         kinds::REPLICA_SET,
         kinds::REPLICATION_CONTROLLER,
     ] {
-        let listed = match client.list(kind, &ListOptions::default()).await {
-            // A server of an older release serves fewer kinds.
-            Err(error) if error.is_not_found() => continue,
-            listed => listed?,
-        };
+        let listed = list(client, kind, forbidden).await?;
         // Those that something controls are told of by that.
-        let own = listed
-            .items
-            .iter()
-            .filter(|it| meta::controller_of(it).is_none());
+        let own = listed.iter().filter(|it| meta::controller_of(it).is_none());
         workloads.extend(own.map(|object| workload(kind, object)));
     }
     Ok(workloads)

@@ -10,15 +10,14 @@ use trireme_client::{Client, DeleteOptions, ListOptions, certificate_sha256};
 use trireme_model::{kinds, meta};
 use trireme_server::token::{self, NAMESPACE, SECRET_TYPE, Terms};
 
-use crate::connect::Place;
+use crate::connect::{Place, SERVER_DIRECTORY};
 use crate::output::Format;
 use crate::up::state::State;
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Data directory of a server, or of `trireme up`
-    #[arg(long, global = true, default_value = "/var/lib/trireme/server")]
-    data: PathBuf,
+    #[command(flatten)]
+    place: Place,
     #[command(subcommand)]
     command: Option<Command>,
 }
@@ -55,14 +54,18 @@ enum Role {
 }
 
 pub async fn run(options: Options) -> Result<()> {
+    let place = options.place;
     let Some(command) = options.command else {
-        return print(options.data);
+        if place.kubeconfig.is_some() || place.context.is_some() {
+            bail!(
+                "`trireme token` prints the token of the server on this machine and takes neither --kubeconfig nor \
+                 --context; use `trireme token create` for another cluster"
+            );
+        }
+        return print(place.data.unwrap_or_else(|| SERVER_DIRECTORY.into()));
     };
-    let place = Place {
-        data: Some(options.data),
-        kubeconfig: None,
-    };
-    let client = place.client()?;
+    let connection = place.connect_preferring_server()?;
+    let client = connection.client()?;
     match command {
         Command::Create { role, hours } => {
             for old in tokens(&client).await? {
@@ -71,7 +74,7 @@ pub async fn run(options: Options) -> Result<()> {
                     revoke(&client, meta::name(&old)).await?;
                 }
             }
-            let made = token::generate(certificate_sha256(&place.ca_pem()?)?);
+            let made = token::generate(certificate_sha256(&connection.ca_pem().await?)?);
             let terms = Terms {
                 nodes_only: role == Role::Node,
                 ends: Some(Timestamp::now() + SignedDuration::from_hours(hours.into())),

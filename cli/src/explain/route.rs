@@ -2,9 +2,9 @@
 
 use anyhow::{Context, Result};
 use clap::Args;
-use trireme_client::Client;
 use trireme_proto::v1::{ExplainHeader, ExplainRouteRequest};
 
+use crate::connect::Connection;
 use crate::output::Format;
 
 #[derive(Args, Debug)]
@@ -12,9 +12,9 @@ pub struct Route {
     /// Whose request: deploy/NAME or pod/NAME
     #[arg(long)]
     from: String,
-    /// Its namespace
-    #[arg(long, short, default_value = "default")]
-    namespace: String,
+    /// Its namespace [default: the context's]
+    #[arg(long, short)]
+    namespace: Option<String>,
     /// The request's URL, as the workload would write it
     #[arg(long)]
     to: String,
@@ -27,7 +27,7 @@ pub struct Route {
     output: Format,
 }
 
-pub async fn run(client: &Client, options: Route) -> Result<()> {
+pub async fn run(connection: &Connection, options: Route) -> Result<()> {
     let (kind, name) = options
         .from
         .split_once('/')
@@ -44,13 +44,13 @@ pub async fn run(client: &Client, options: Route) -> Result<()> {
     }
     let request = ExplainRouteRequest {
         from_kind: kind.to_owned(),
-        from_namespace: options.namespace,
+        from_namespace: connection.namespace(options.namespace.as_deref()),
         from_name: name.to_owned(),
         method: options.method,
         url: options.to,
         headers,
     };
-    let reply = client.explain_route(request).await?;
+    let reply = connection.client()?.explain_route(request).await?;
     match options.output {
         Format::Text => print!("{}", reply.text),
         Format::Json => {

@@ -11,7 +11,7 @@ use clap::Args;
 use trireme_container::ContainerSpec;
 use trireme_image::{Image, ImageStore, Registries};
 
-use crate::connect::Place;
+use crate::connect::local_up;
 use crate::node;
 use crate::up::state::State;
 
@@ -56,13 +56,9 @@ pub struct Used {
 
 impl Home {
     pub async fn find(choice: &Choice) -> Result<Self> {
-        let place = Place {
-            data: choice.data.clone(),
-            kubeconfig: None,
-        };
         let given = choice.data.as_deref();
         let node = given.unwrap_or(Path::new(NODE));
-        let (directory, nodes, registries) = if let Some(state) = place.up()? {
+        let (directory, nodes, registries) = if let Some(state) = local_up(given)? {
             let nodes = data_of_nodes(&state);
             (images_of(&state)?, nodes, state.registries)
         } else if node.join("node.json").is_file() {

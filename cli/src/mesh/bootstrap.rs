@@ -34,9 +34,9 @@ pub struct Options {
     /// For a gRPC program without a proxy, as JSON (GRPC_XDS_BOOTSTRAP)
     #[arg(long)]
     grpc: bool,
-    /// The member's namespace
-    #[arg(long, short, default_value = "default")]
-    namespace: String,
+    /// The member's namespace [default: the context's]
+    #[arg(long, short)]
+    namespace: Option<String>,
     /// The member is this pod: its labels, address and service account count
     #[arg(long, conflicts_with_all = ["workload", "label", "address", "service_account"])]
     pod: Option<String>,
@@ -90,19 +90,21 @@ struct Member {
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let client = options.place.client()?;
+    let connection = options.place.connect()?;
+    let client = connection.client()?;
+    let namespace = connection.namespace(options.namespace.as_deref());
     let servers = if options.server.is_empty() {
         servers(&client).await?
     } else {
         options.server.clone()
     };
-    let member = member(&client, &options).await?;
+    let member = member(&client, &options, &namespace).await?;
     if options.grpc {
         let bootstrap = grpc(&options, &servers, &member);
         println!("{}", serde_json::to_string_pretty(&bootstrap)?);
         return Ok(());
     }
-    let ca = options.place.ca_pem()?;
+    let ca = connection.ca_pem().await?;
     let bootstrap = envoy(&options, &servers, &member, &ca)?;
     print!("{}", serde_yaml_ng::to_string(&bootstrap)?);
     Ok(())
@@ -121,8 +123,7 @@ async fn servers(client: &Client) -> Result<Vec<String>> {
     Ok(addresses)
 }
 
-async fn member(client: &Client, options: &Options) -> Result<Member> {
-    let namespace = &options.namespace;
+async fn member(client: &Client, options: &Options, namespace: &str) -> Result<Member> {
     let node_type = if options.router { "router" } else { "sidecar" };
     let (name, workload, address, account, labels, node_name) = match &options.pod {
         Some(name) => {
@@ -146,7 +147,7 @@ async fn member(client: &Client, options: &Options) -> Result<Member> {
         }
         None => {
             let name = options.workload.clone().unwrap_or_default();
-            let labels = labels(client, options, &name).await?;
+            let labels = labels(client, options, namespace, &name).await?;
             (
                 name.clone(),
                 name,
@@ -197,13 +198,11 @@ fn workload_of(pod: &Value) -> String {
 async fn labels(
     client: &Client,
     options: &Options,
+    namespace: &str,
     name: &str,
 ) -> Result<BTreeMap<String, String>> {
     let mut labels = BTreeMap::new();
-    match client
-        .get(kinds::DEPLOYMENT, &options.namespace, name)
-        .await
-    {
+    match client.get(kinds::DEPLOYMENT, namespace, name).await {
         Ok(deployment) => {
             let template = &deployment["spec"]["template"];
             labels.extend(meta::labels(template));

@@ -1,7 +1,6 @@
 //! `trireme mesh identity`: the certificates that a pod's proxy has, asked of the proxy itself as `kubectl exec` would, or as
 //! `kubectl port-forward` would where it is the node's.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -11,10 +10,9 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
-use tokio_rustls::TlsConnector;
 use trireme_model::{ambient, kinds};
 
-use crate::connect::Place;
+use crate::connect::{Connection, Place};
 use crate::output::Format;
 
 const CONTAINER: &str = "istio-proxy";
@@ -32,9 +30,9 @@ const ANSWER_MAX_BYTES: usize = 8 << 20;
 pub struct Options {
     /// Whose: pod/NAME
     pod: String,
-    /// Its namespace
-    #[arg(long, short, default_value = "default")]
-    namespace: String,
+    /// Its namespace [default: the context's]
+    #[arg(long, short)]
+    namespace: Option<String>,
     #[command(flatten)]
     place: Place,
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
@@ -44,7 +42,9 @@ pub struct Options {
 pub async fn run(options: Options) -> Result<()> {
     let name = options.pod.strip_prefix("pod/").unwrap_or(&options.pod);
     ensure!(!name.contains('/'), "{name:?} is not pod/NAME");
-    let (client, namespace) = (options.place.client()?, &options.namespace);
+    let connection = options.place.connect()?;
+    let client = connection.client()?;
+    let namespace = &connection.namespace(options.namespace.as_deref());
     let pod = client.get(kinds::POD, namespace, name).await?;
     let mut containers = ["initContainers", "containers"]
         .into_iter()
@@ -59,12 +59,11 @@ pub async fn run(options: Options) -> Result<()> {
          or label it istio.io/dataplane-mode=ambient"
     );
     let path = format!("/api/v1/namespaces/{namespace}/pods/{name}");
-    let tls = rustls::ClientConfig::clone(&options.place.config()?.tls);
     let server = client.preferred_server();
     let asked = async {
         match has_sidecar {
-            true => of_sidecar(server, tls, &path).await,
-            false => of_nodes_proxy(server, tls, &path).await,
+            true => of_sidecar(&connection, server, &path).await,
+            false => of_nodes_proxy(&connection, server, &path).await,
         }
     };
     let said = tokio::time::timeout(PATIENCE, asked).await;
@@ -111,23 +110,24 @@ pub async fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-async fn of_sidecar(server: &str, tls: rustls::ClientConfig, pod: &str) -> Result<Value> {
+async fn of_sidecar(connection: &Connection, server: &str, pod: &str) -> Result<Value> {
     const STANDARD_OUTPUT: u8 = 1;
     let path = format!(
         "{pod}/exec?container={CONTAINER}&stdout=true&stderr=true\
          &command=pilot-agent&command=request&command=GET&command=certs"
     );
-    let (output, complaints) = printed(open(server, tls, &path).await?, STANDARD_OUTPUT).await?;
+    let (output, complaints) =
+        printed(open(connection, server, &path).await?, STANDARD_OUTPUT).await?;
     certificates(&output, &complaints)
 }
 
-async fn of_nodes_proxy(server: &str, tls: rustls::ClientConfig, pod: &str) -> Result<Value> {
+async fn of_nodes_proxy(connection: &Connection, server: &str, pod: &str) -> Result<Value> {
     const DATA: u8 = 0;
     const QUESTION: &[u8] = b"GET /certs HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
     const MASKED: u8 = 0x80;
     let mut socket = open(
+        connection,
         server,
-        tls,
         &format!("{pod}/portforward?ports={ADMIN_PORT}"),
     )
     .await?;
@@ -154,17 +154,12 @@ async fn of_nodes_proxy(server: &str, tls: rustls::ClientConfig, pod: &str) -> R
 
 /// A WebSocket of Kubernetes' channels.
 async fn open(
+    connection: &Connection,
     server: &str,
-    mut tls: rustls::ClientConfig,
     path: &str,
 ) -> Result<TokioIo<hyper::upgrade::Upgraded>> {
-    tls.alpn_protocols = vec![b"http/1.1".to_vec()];
-    let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
-    let host = rustls::pki_types::ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-    let stream = tokio::net::TcpStream::connect(server).await?;
-    let stream = TlsConnector::from(Arc::new(tls))
-        .connect(host, stream)
-        .await?;
+    let credentials = connection.access.credentials().headers().await?;
+    let stream = connection.open_http1(server).await?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let _driven =
@@ -179,9 +174,11 @@ async fn open(
             format!("{:021x}A==", rand::random::<u64>()),
         )
         .header("sec-websocket-protocol", "v4.channel.k8s.io");
-    let answer = sender
-        .send_request(request.body(Empty::<Bytes>::new())?)
-        .await?;
+    let mut request = request.body(Empty::<Bytes>::new())?;
+    request
+        .headers_mut()
+        .extend(http::HeaderMap::clone(&credentials));
+    let answer = sender.send_request(request).await?;
     let status = answer.status();
     if status != http::StatusCode::SWITCHING_PROTOCOLS {
         let body = Limited::new(answer.into_body(), ANSWER_MAX_BYTES)

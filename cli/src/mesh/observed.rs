@@ -16,8 +16,9 @@ use crate::connect::Place;
 pub struct Scope {
     #[command(flatten)]
     place: Place,
-    #[arg(long, short, default_value = "default")]
-    namespace: String,
+    /// The namespace to observe [default: the context's]
+    #[arg(long, short)]
+    namespace: Option<String>,
     /// In every namespace
     #[arg(long, short = 'A', conflicts_with_all = ["namespace", "target"])]
     all_namespaces: bool,
@@ -57,10 +58,12 @@ pub struct Observer {
 impl Scope {
     /// Fails for what does not exist, which would look like silence.
     pub async fn observer(self, target: Option<&Target>) -> Result<Observer> {
-        let client = self.place.client()?;
+        let connection = self.place.connect()?;
+        let client = connection.client()?;
+        let namespace = connection.namespace(self.namespace.as_deref());
         let found = match target {
-            Some(target) => client.get(target.kind, &self.namespace, &target.name).await,
-            None => client.get(kinds::NAMESPACE, "", &self.namespace).await,
+            Some(target) => client.get(target.kind, &namespace, &target.name).await,
+            None => client.get(kinds::NAMESPACE, "", &namespace).await,
         };
         if let Err(error) = found
             && !error.is_forbidden()
@@ -70,7 +73,7 @@ impl Scope {
         let namespace = if self.all_namespaces {
             String::new()
         } else {
-            self.namespace
+            namespace
         };
         Ok(Observer {
             client,

@@ -4,6 +4,7 @@
 //! `trireme server` and `trireme node` as anywhere else; there is no shortcut between them.
 
 mod gateway;
+pub mod kubeconfig;
 pub mod network;
 mod pending;
 pub mod process;
@@ -235,7 +236,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         let arguments = [
             "balance".to_owned(),
             "--listen".to_owned(),
-            format!("127.0.0.1:{}", state.api_port),
+            kubeconfig::address(state.api_port),
             "--servers".to_owned(),
             servers.join(","),
         ];
@@ -244,8 +245,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         state.save(data)?;
     }
     ready::kubeconfig(data, &first, state).await?;
-    let kubeconfig = data.join("kubeconfig");
-    let client = connect::client(&kubeconfig, servers)?;
+    let client = connect::client(&first.data.join("kubeconfig"), servers)?;
     ready::servers(&client, state, &say).await?;
     ready::nodes(&client, state, &started, started_at, &say).await?;
     if !options.no_sample && state.nodes().next().is_some() {

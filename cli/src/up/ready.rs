@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use jiff::Timestamp;
 use serde_json::Value;
 use trireme_client::{Client, ListOptions};
@@ -73,32 +73,7 @@ pub async fn kubeconfig(data: &Path, first: &Machine, state: &State) -> Result<(
         Ok((!source.exists()).then(|| format!("{} does not exist yet", source.display())))
     })
     .await?;
-    copy_kubeconfig(data, &source, state.api_port)
-}
-
-/// Takes over a server's: it is renewed there, as all certificates are.
-pub fn copy_kubeconfig(data: &Path, source: &Path, api_port: u16) -> Result<()> {
-    let text = std::fs::read_to_string(source)?;
-    let mut document: Value = serde_yaml_ng::from_str(&text)?;
-    document["clusters"][0]["cluster"]["server"] = format!("https://127.0.0.1:{api_port}").into();
-    let text = serde_yaml_ng::to_string(&document)?;
-    let target = data.join("kubeconfig");
-    if std::fs::read_to_string(&target).is_ok_and(|there| there == text) {
-        return Ok(());
-    }
-    trireme_files::replace(&target, text.as_bytes())
-        .with_context(|| format!("writing {}", target.display()))?;
-    give_to_caller(&target)
-}
-
-/// Lets the person who called `sudo` read the kubeconfig, and nobody else, so that kubectl needs no `sudo`.
-fn give_to_caller(kubeconfig: &Path) -> Result<()> {
-    let number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
-    let (Some(user), Some(group)) = (number("SUDO_UID"), number("SUDO_GID")) else {
-        return Ok(());
-    };
-    std::os::unix::fs::chown(kubeconfig, Some(user), Some(group))
-        .with_context(|| format!("giving {} to user {user}", kubeconfig.display()))
+    super::kubeconfig::ensure(&data.join("kubeconfig"), &source, state.api_port)
 }
 
 /// Every server is a healthy voter.

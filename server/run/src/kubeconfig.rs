@@ -6,6 +6,9 @@ use serde_json::json;
 
 use trireme_identity::Credential;
 
+/// Name of the context in generated kubeconfigs.
+pub const KUBECONFIG_CONTEXT: &str = "trireme";
+
 /// The text of a kubeconfig (JSON, which is YAML) for `https://<address>`.
 pub fn kubeconfig(address: &str, ca_pem: &str, credential: &Credential) -> String {
     let document = json!({
@@ -26,10 +29,10 @@ pub fn kubeconfig(address: &str, ca_pem: &str, credential: &Credential) -> Strin
             },
         }],
         "contexts": [{
-            "name": "trireme",
+            "name": KUBECONFIG_CONTEXT,
             "context": {"cluster": "trireme", "user": "kubernetes-admin"},
         }],
-        "current-context": "trireme",
+        "current-context": KUBECONFIG_CONTEXT,
         "preferences": {},
     });
     let mut text = serde_yaml_ng::to_string(&document).unwrap_or_else(|_| document.to_string());

@@ -50,7 +50,7 @@ mod workloads;
 pub use audit::{AuditOptions, Rotation};
 pub use directory::{Directory, DirectoryError, Identity};
 pub use join::JoinError;
-pub use kubeconfig::kubeconfig;
+pub use kubeconfig::{KUBECONFIG_CONTEXT, kubeconfig};
 pub use recover::{recover, survivor};
 pub use server::{ServerOptions, Start, run};
 pub use trireme_raft::{HEARTBEAT_MIN_MS, Timing};

@@ -1,0 +1,141 @@
+//! The kubeconfig of `trireme up`: a server's, with the local load balancer as its address.
+//!
+//! Users point `KUBECONFIG` at this file, so kubectl adds clusters and contexts to it. Updates keep those.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+
+/// Returns the address of the local load balancer.
+pub fn address(api_port: u16) -> String {
+    format!("127.0.0.1:{api_port}")
+}
+
+fn url(api_port: u16) -> String {
+    format!("https://{}", address(api_port))
+}
+
+/// Refreshes `file`, or creates it from the server's kubeconfig `source` if it does not describe this cluster.
+pub fn ensure(file: &Path, source: &Path, api_port: u16) -> Result<()> {
+    let existing = read(file).unwrap_or_default();
+    let mut clusters = existing["clusters"].as_array().into_iter().flatten();
+    if clusters.any(|entry| entry["cluster"]["server"] == url(api_port)) {
+        return refresh(file, source, api_port);
+    }
+    let mut document = read(source)?;
+    let server = document.pointer_mut("/clusters/0/cluster/server");
+    *server.with_context(|| format!("{} has no server", source.display()))? = url(api_port).into();
+    write(file, &document)
+}
+
+/// Copies the CA and the administrator's certificate, which servers renew, from `source` into `file`, and changes nothing
+/// else. A missing file is created.
+pub fn refresh(file: &Path, source: &Path, api_port: u16) -> Result<()> {
+    if !file.exists() {
+        return ensure(file, source, api_port);
+    }
+    // Loading the file for the command reports what is wrong with it.
+    let Ok(before) = read(file) else {
+        return Ok(());
+    };
+    let (mut document, source) = (before.clone(), read(source)?);
+    let (cluster, user) = (&source["clusters"][0], &source["users"][0]);
+    let Some(own) = named(&mut document, "cluster", &cluster["name"]) else {
+        return Ok(());
+    };
+    // kubectl replaces entries of the same name when it imports another Trireme cluster.
+    if own["server"] != url(api_port) {
+        return Ok(());
+    }
+    update(own, &cluster["cluster"], "certificate-authority-data");
+    if let Some(own) = named(&mut document, "user", &user["name"]) {
+        update(own, &user["user"], "client-certificate-data");
+        update(own, &user["user"], "client-key-data");
+    }
+    match document == before {
+        true => Ok(()),
+        false => write(file, &document),
+    }
+}
+
+/// Returns the fields of the cluster or user of this name.
+fn named<'a>(document: &'a mut Value, kind: &str, name: &Value) -> Option<&'a mut Value> {
+    let entries = document.get_mut(format!("{kind}s"))?.as_array_mut()?;
+    let entry = entries.iter_mut().find(|entry| entry["name"] == *name)?;
+    entry.get_mut(kind)
+}
+
+fn update(fields: &mut Value, source: &Value, field: &str) {
+    if let Some(value) = fields.get_mut(field) {
+        *value = source[field].clone();
+    }
+}
+
+fn read(path: &Path) -> Result<Value> {
+    let parse = || -> Result<Value> {
+        let text = std::fs::read_to_string(path)?;
+        Ok(serde_yaml_ng::from_str(
+            text.trim_start_matches('\u{feff}'),
+        )?)
+    };
+    parse().with_context(|| format!("failed to read {}", path.display()))
+}
+
+fn write(file: &Path, document: &Value) -> Result<()> {
+    trireme_files::replace(file, serde_yaml_ng::to_string(document)?.as_bytes())
+        .with_context(|| format!("failed to write {}", file.display()))?;
+    give_to_caller(file)
+}
+
+/// Makes the user who called `sudo` the owner of the kubeconfig, so that kubectl needs no `sudo`.
+fn give_to_caller(kubeconfig: &Path) -> Result<()> {
+    let number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
+    let (Some(user), Some(group)) = (number("SUDO_UID"), number("SUDO_GID")) else {
+        return Ok(());
+    };
+    std::os::unix::fs::chown(kubeconfig, Some(user), Some(group))
+        .with_context(|| format!("giving {} to user {user}", kubeconfig.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use trireme_identity::Credential;
+
+    use super::*;
+
+    #[test]
+    fn renewal_keeps_what_the_user_has_added() {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, source) = (directory.path().join("a"), directory.path().join("b"));
+        let issue = |pem: &str| {
+            let credential = Credential {
+                certificate_pem: pem.to_owned(),
+                key_pem: pem.to_owned(),
+            };
+            let text = trireme_server::kubeconfig("10.0.0.1:6443", pem, &credential);
+            std::fs::write(&source, text).unwrap();
+            read(&source).unwrap()
+        };
+        issue("old");
+        ensure(&file, &source, 7).unwrap();
+        let mut edited = read(&file).unwrap();
+        let other = json!({"name": "other", "cluster": {"certificate-authority-data": "x"}});
+        edited["clusters"].as_array_mut().unwrap().insert(0, other);
+        edited["current-context"] = "other".into();
+        write(&file, &edited).unwrap();
+
+        let renewed = issue("new");
+        ensure(&file, &source, 7).unwrap();
+        edited["users"] = renewed["users"].clone();
+        edited["clusters"][1] = renewed["clusters"][0].clone();
+        edited["clusters"][1]["cluster"]["server"] = "https://127.0.0.1:7".into();
+        assert_eq!(read(&file).unwrap(), edited);
+
+        // The entries now describe another cluster.
+        issue("newer");
+        refresh(&file, &source, 8).unwrap();
+        assert_eq!(read(&file).unwrap(), edited);
+    }
+}
