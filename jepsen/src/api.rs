@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use http::{Method, Request, Response};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
@@ -16,6 +16,8 @@ use rustls_pki_types::ServerName;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+
+use crate::authentication::{self, Authentication};
 
 /// After this the outcome of a request is unknown.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -75,12 +77,14 @@ impl fmt::Display for Unanswered {
 
 pub struct Client {
     server: Server,
+    authentication: Option<Authentication>,
     connection: Option<SendRequest<Full<Bytes>>>,
 }
 
 impl Client {
     pub fn new(server: Server) -> Self {
         Self {
+            authentication: authentication::of(&server),
             server,
             connection: None,
         }
@@ -93,7 +97,11 @@ impl Client {
     async fn connect(&self) -> Result<SendRequest<Full<Bytes>>> {
         let stream = TcpStream::connect(self.server.address).await?;
         stream.set_nodelay(true)?;
-        let name = ServerName::from(self.server.address.ip());
+        let name = self
+            .authentication
+            .as_ref()
+            .and_then(|it| it.server_name.clone());
+        let name = name.unwrap_or(ServerName::from(self.server.address.ip()));
         let connector = TlsConnector::from(self.server.tls.clone());
         let stream = connector.connect(name, stream).await?;
         let (sender, connection) =
@@ -112,6 +120,17 @@ impl Client {
         body: Option<&Value>,
     ) -> Result<Response<Incoming>, Unanswered> {
         let not_sent = |cause: &dyn fmt::Display| Unanswered::NotSent(cause.to_string());
+        let credentials = self
+            .authentication
+            .as_ref()
+            .map(|it| it.credentials.clone());
+        let headers = match &credentials {
+            Some(credentials) => credentials
+                .headers()
+                .await
+                .map_err(|error| not_sent(&error))?,
+            None => Arc::default(),
+        };
         let mut connection = match self.connection.take() {
             Some(connection) if !connection.is_closed() => connection,
             _ => tokio::time::timeout(PATIENCE, self.connect())
@@ -120,12 +139,13 @@ impl Client {
                 .map_err(|error| not_sent(&error))?,
         };
         let bytes = body.map(Value::to_string).unwrap_or_default();
-        let request = Request::builder()
+        let mut request = Request::builder()
             .method(method)
             .uri(format!("https://{}{path}", self.server.address))
             .header("content-type", media_type)
             .body(Full::new(Bytes::from(bytes)))
             .map_err(|error| not_sent(&error))?;
+        request.headers_mut().extend(HeaderMap::clone(&headers));
         let ready = tokio::time::timeout(PATIENCE, connection.ready()).await;
         ready
             .map_err(|_| not_sent(&"the connection took too long"))?
@@ -134,6 +154,9 @@ impl Client {
         let answer = answer
             .map_err(|_| Unanswered::Unknown(format!("not within {} s", PATIENCE.as_secs())))?
             .map_err(|error| Unanswered::Unknown(error.to_string()))?;
+        if let (Some(credentials), StatusCode::UNAUTHORIZED) = (credentials, answer.status()) {
+            credentials.invalidate();
+        }
         self.connection = Some(connection);
         Ok(answer)
     }

@@ -2,14 +2,14 @@
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
-use e2e::rest::Credential;
+use anyhow::{Context, Result};
 use e2e::servers::Servers;
-use e2e::{Cluster, Rest, release};
+use e2e::{Cluster, release};
+use trireme_client::kubeconfig::{ClusterAccess, Kubeconfig};
 
 use crate::api::Server;
+use crate::authentication;
 use crate::fault::disk::Disks;
 
 /// So that watches meet compacted history within a round.
@@ -96,26 +96,20 @@ impl Machines {
     }
 }
 
-/// Servers by their addresses, with the credentials of a kubeconfig; without addresses, the one that it names.
-pub fn targets(kubeconfig: &Path, addresses: &[String], scratch: &Path) -> Result<Vec<Server>> {
-    let rest = Rest::of_kubeconfig(kubeconfig, scratch)
-        .with_context(|| format!("reading {}", kubeconfig.display()))?;
-    let read =
-        |path: &Path| std::fs::read_to_string(path).with_context(|| path.display().to_string());
-    let Credential::Certificate { certificate, key } = &rest.credential else {
-        anyhow::bail!("{} has no client certificate", kubeconfig.display());
-    };
-    let identity = (read(certificate)?, read(key)?);
-    let tls =
-        trireme_client::client_config(&read(&rest.authority)?, Some((&identity.0, &identity.1)))?;
-    let tls = Arc::new(tls);
-    let named = vec![rest.server.trim_start_matches("https://").to_owned()];
+/// Returns the servers at `addresses`, or without any the server of the kubeconfig's current context, with the credentials
+/// of that context. The scratch directory is not used.
+pub fn targets(kubeconfig: &Path, addresses: &[String], _scratch: &Path) -> Result<Vec<Server>> {
+    targets_of(&Kubeconfig::load(kubeconfig)?.select(None)?, addresses)
+}
+
+/// Like [`targets`], for any context.
+pub fn targets_of(access: &ClusterAccess, addresses: &[String]) -> Result<Vec<Server>> {
+    let named = [access.address().to_owned()];
     let addresses = if addresses.is_empty() {
         &named
     } else {
         addresses
     };
-    ensure!(!addresses.is_empty(), "no server is named");
     addresses
         .iter()
         .enumerate()
@@ -125,11 +119,14 @@ pub fn targets(kubeconfig: &Path, addresses: &[String], scratch: &Path) -> Resul
                 .with_context(|| format!("--server {text}: want HOST:PORT"))?
                 .next()
                 .with_context(|| format!("--server {text}: no such host"))?;
-            Ok(Server {
+            let server = Server {
                 name: format!("server-{}", index + 1),
                 address,
-                tls: tls.clone(),
-            })
+                tls: access.config("jepsen").tls,
+            };
+            let server_name = (text == access.address()).then(|| access.server_name().clone());
+            authentication::register(&server, access.credentials().clone(), server_name);
+            Ok(server)
         })
         .collect()
 }

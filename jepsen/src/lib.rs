@@ -18,6 +18,7 @@
 //! what processes make of them: that is what the simulator is for.
 
 pub mod api;
+mod authentication;
 pub mod cluster;
 pub mod fault;
 pub mod history;

@@ -17,6 +17,7 @@ use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::runtime::Runtime;
+use trireme_client::kubeconfig::Kubeconfig;
 
 /// Kills, pauses, partitions and fills the machines of a cluster while clients work, and judges what they were told.
 ///
@@ -68,6 +69,9 @@ struct All {
     /// Your own cluster instead of one that is started here: nothing is done to it but the workloads' requests
     #[arg(long, conflicts_with_all = ["faults", "servers", "nodes"])]
     kubeconfig: Option<PathBuf>,
+    /// The context of that kubeconfig [default: current-context]
+    #[arg(long, requires = "kubeconfig")]
+    context: Option<String>,
     /// That cluster's servers, HOST:PORT[,HOST:PORT...]; without it, the one that the kubeconfig names
     #[arg(long, value_delimiter = ',', requires = "kubeconfig")]
     server: Vec<String>,
@@ -325,8 +329,10 @@ fn theirs(
     interrupted: &Interrupted,
     report: &mut Report,
 ) -> Result<()> {
-    let scratch = tempfile::tempdir()?;
-    let servers = cluster::targets(kubeconfig, &options.server, scratch.path())?;
+    let access = Kubeconfig::load(kubeconfig)?.select(options.context.as_deref())?;
+    // An exec plugin fails or prompts now, not within a workload.
+    runtime.block_on(access.credentials().headers())?;
+    let servers = cluster::targets_of(&access, &options.server)?;
     loop {
         let mut workloads = workloads(&options.workloads)?;
         workloads.retain(|workload| !workload.is_local());

@@ -1,0 +1,44 @@
+//! Kubeconfig settings of a [`Server`] that its TLS configuration cannot carry: request headers and the TLS server name.
+//!
+//! Other crates construct `Server` literally, so it cannot gain a field. The settings are kept in a side table instead,
+//! keyed by the `Arc` of the TLS configuration, which all clones of a `Server` share.
+
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
+use trireme_client::kubeconfig::Credentials;
+
+use crate::api::Server;
+
+/// One entry for each live `Server` that came from a kubeconfig.
+static REGISTERED: Mutex<Vec<(Weak<ClientConfig>, Authentication)>> = Mutex::new(Vec::new());
+
+#[derive(Clone)]
+pub(crate) struct Authentication {
+    pub credentials: Arc<Credentials>,
+    /// `None` verifies the server by its IP address.
+    pub server_name: Option<ServerName<'static>>,
+}
+
+pub(crate) fn register(
+    server: &Server,
+    credentials: Arc<Credentials>,
+    server_name: Option<ServerName<'static>>,
+) {
+    let authentication = Authentication {
+        credentials,
+        server_name,
+    };
+    let mut registered = REGISTERED.lock().unwrap_or_else(PoisonError::into_inner);
+    registered.retain(|(tls, _)| tls.strong_count() > 0);
+    registered.push((Arc::downgrade(&server.tls), authentication));
+}
+
+/// Returns the settings of a server that came from a kubeconfig.
+pub(crate) fn of(server: &Server) -> Option<Authentication> {
+    let registered = REGISTERED.lock().unwrap_or_else(PoisonError::into_inner);
+    let key = Arc::downgrade(&server.tls);
+    let found = registered.iter().find(|(tls, _)| tls.ptr_eq(&key));
+    found.map(|(_, authentication)| authentication.clone())
+}
