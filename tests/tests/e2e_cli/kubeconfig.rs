@@ -1,0 +1,189 @@
+//! Kubeconfig handling, with stock kubectl as the reference.
+
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use e2e::{Cluster, Kubectl};
+use serde_json::{Value, json};
+
+use crate::{KUBECTL, admin_kubeconfig, command, fails, succeeds, write_kubeconfig};
+
+const EXEC_VERSION: &str = "client.authentication.k8s.io/v1";
+
+fn decode(field: &Value) -> Result<String> {
+    let bytes = STANDARD.decode(field.as_str().context("base64")?)?;
+    Ok(String::from_utf8(bytes)?)
+}
+
+/// Writes a plugin that returns `status`, and returns a user who runs it by a relative path.
+fn plugin(directory: &Path, name: &str, status: Value) -> Result<Value> {
+    let credential =
+        json!({"apiVersion": EXEC_VERSION, "kind": "ExecCredential", "status": status});
+    let path = directory.join(name);
+    std::fs::write(&path, "#!/bin/sh\nprintf %s \"$CREDENTIAL\"\n")?;
+    std::fs::set_permissions(&path, PermissionsExt::from_mode(0o700))?;
+    Ok(json!({"exec": {
+        "apiVersion": EXEC_VERSION, "command": format!("./{name}"), "interactiveMode": "IfAvailable",
+        "env": [{"name": "CREDENTIAL", "value": credential.to_string()}],
+    }}))
+}
+
+pub fn every_form_that_kubectl_accepts_works(cluster: &Cluster) -> Result<()> {
+    let (admin, directory) = (cluster.kubectl(KUBECTL)?, cluster.scratch());
+    let config = admin_kubeconfig(cluster)?;
+    let (server, user) = (
+        &config["clusters"][0]["cluster"],
+        &config["users"][0]["user"],
+    );
+    let certificate = decode(&user["client-certificate-data"])?;
+    let key = decode(&user["client-key-data"])?;
+    admin.ok(&["create", "serviceaccount", "robot"])?;
+    let binding = "create clusterrolebinding robot --clusterrole=cluster-admin --serviceaccount=default:robot --group=admins";
+    admin.ok(&binding.split(' ').collect::<Vec<_>>())?;
+    let token = admin.ok(&["create", "token", "robot"])?.trim().to_owned();
+    for (name, text) in [
+        ("ca.pem", &decode(&server["certificate-authority-data"])?),
+        ("admin.pem", &certificate),
+        ("admin.key", &key),
+        ("token", &format!("{token}\n")),
+    ] {
+        std::fs::write(directory.join(name), text)?;
+    }
+    let with = |base: &Value, field: &str, value: Value| {
+        let mut changed = base.clone();
+        changed[field] = value;
+        changed
+    };
+    let bare = json!({"server": server["server"]});
+    let by_token = json!({"token": token});
+    let as_joe = with(&by_token, "as", "joe".into());
+    let issued = json!({"clientCertificateData": certificate, "clientKeyData": key});
+    let forms = [
+        (
+            with(&bare, "certificate-authority", "ca.pem".into()),
+            json!({"client-certificate": "admin.pem", "client-key": "admin.key"}),
+        ),
+        (server.clone(), json!({"tokenFile": "token"})),
+        (server.clone(), plugin(directory, "a", by_token.clone())?),
+        (server.clone(), plugin(directory, "b", issued)?),
+        (
+            server.clone(),
+            with(&as_joe, "as-groups", json!(["admins"])),
+        ),
+        (
+            with(server, "tls-server-name", "kubernetes".into()),
+            user.clone(),
+        ),
+        (
+            with(&bare, "insecure-skip-tls-verify", true.into()),
+            user.clone(),
+        ),
+        // The system's trust roots, which SSL_CERT_FILE replaces.
+        (bare.clone(), by_token.clone()),
+    ];
+    for (server, user) in &forms {
+        let path = write_kubeconfig(cluster, server, user)?;
+        let kubectl =
+            Kubectl::new(KUBECTL, &path, directory)?.command(&["get", "--raw=/api/v1/nodes"]);
+        for mut command in [kubectl, command(&path, "member list")?] {
+            if *server == bare {
+                command.env("SSL_CERT_FILE", directory.join("ca.pem"));
+            }
+            succeeds(&mut command).with_context(|| format!("{server} {user}"))?;
+        }
+    }
+    let path = write_kubeconfig(cluster, server, &as_joe)?;
+    fails(&mut command(&path, "member list")?, "User \"joe\" cannot")?;
+
+    let path = write_kubeconfig(cluster, server, &by_token)?;
+    let bootstrap = succeeds(&mut command(&path, "mesh bootstrap --envoy --workload a")?)?;
+    ensure!(bootstrap.contains("a.kube-public"), "{bootstrap}");
+    the_dashboard_sends_the_token(&path)?;
+    let servers = jepsen::cluster::targets(&path, &[], directory)?;
+    let mut client = jepsen::api::Client::new(servers[0].clone());
+    let answer = tokio::runtime::Runtime::new()?.block_on(client.get("/api/v1/nodes"));
+    ensure!(answer.as_ref().is_ok_and(|it| it.is_ok()), "{answer:?}");
+    Ok(())
+}
+
+fn the_dashboard_sends_the_token(kubeconfig: &Path) -> Result<()> {
+    let mut relay = command(kubeconfig, "dashboard")?
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()?;
+    let mut request = || {
+        let mut link = String::new();
+        BufReader::new(relay.stdout.take().context("piped")?).read_line(&mut link)?;
+        let (address, _) = link.split_once("/dashboard").context("a link")?;
+        let (_, secret) = link.trim().split_once("#token=").context("a secret")?;
+        let mut curl = Command::new("curl");
+        curl.args([
+            "--fail",
+            "--silent",
+            "--show-error",
+            "--max-time",
+            "60",
+            "--noproxy",
+            "*",
+        ]);
+        curl.args(["--header", &format!("Authorization: Bearer {secret}")]);
+        succeeds(curl.arg(format!("{address}/api/v1/nodes")))
+    };
+    let nodes = request();
+    relay.kill()?;
+    relay.wait()?;
+    ensure!(nodes?.contains("node-1"));
+    Ok(())
+}
+
+/// Adds `other` to the kubeconfig that `trireme up` wrote for `first`, as a user does who has exported that file.
+pub fn the_context_selects_the_cluster(first: &Cluster, other: &Cluster) -> Result<()> {
+    let (kubectl, path) = (first.kubectl(KUBECTL)?, first.data().join("kubeconfig"));
+    let (mut config, mut added) = (admin_kubeconfig(first)?, admin_kubeconfig(other)?);
+    added["contexts"][0]["context"] = json!({"cluster": "zz", "user": "zz"});
+    for list in ["clusters", "users", "contexts"] {
+        added[list][0]["name"] = "zz".into();
+        let entries = config[list].as_array_mut().context("a list")?;
+        entries.push(added[list][0].clone());
+    }
+    std::fs::write(&path, config.to_string())?;
+    kubectl.ok(&["config", "use-context", "zz"])?;
+
+    let key = |flags: &str| -> Result<Value> {
+        let line = format!("secrets status -o json {flags}");
+        let status: Value = serde_json::from_str(&succeeds(&mut command(&path, line.trim())?)?)?;
+        Ok(status["key"].clone())
+    };
+    let data = |cluster: &Cluster| format!("--data {}", cluster.data().display());
+    let before = (key(&data(first))?, key(&data(other))?);
+    succeeds(&mut command(&path, "secrets rotate")?)?;
+    ensure!(
+        key(&data(first))? == before.0,
+        "rotated the wrong cluster's key"
+    );
+    ensure!(key(&data(other))? != before.1);
+    ensure!(key("--context trireme")? == before.0);
+    ensure!(kubectl.ok(&["config", "current-context"])?.trim() == "zz");
+
+    succeeds(&mut command(&path, "token create")?)?;
+    let tokens = |cluster| {
+        succeeds(&mut command(
+            &path,
+            &format!("token list {}", data(cluster)),
+        )?)
+    };
+    ensure!(tokens(other)?.contains("join-token-") && !tokens(first)?.contains("UTC"));
+
+    // The first file of a list selects the context.
+    let selection = first.scratch().join("selection");
+    std::fs::write(&selection, "current-context: trireme\n")?;
+    let missing = first.scratch().join("missing");
+    let list = std::env::join_paths([&missing, &selection, &path])?;
+    ensure!(succeeds(&mut command(list, "status")?)?.contains("node-1"));
+    fails(&mut command(&missing, "status")?, "no file in KUBECONFIG")
+}

@@ -1,0 +1,119 @@
+//! The operator's commands: which cluster they act on, as which user, and what RBAC lets that user do.
+
+mod kubeconfig;
+mod permissions;
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use e2e::Cluster;
+use e2e::cluster::trireme;
+use serde_json::{Value, json};
+
+const KUBECTL: &str = "1.37";
+
+/// Returns `trireme` with the arguments in `line`, and with `KUBECONFIG` set.
+fn command(kubeconfig: impl AsRef<Path>, line: &str) -> Result<Command> {
+    let mut command = Command::new(trireme()?);
+    command.args(line.split(' ')).stdin(Stdio::null());
+    command.env("KUBECONFIG", kubeconfig.as_ref());
+    Ok(command)
+}
+
+/// Returns the standard output of a command that must succeed.
+fn succeeds(command: &mut Command) -> Result<String> {
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = command.output()?;
+    let stderr = String::from_utf8_lossy(&stderr);
+    ensure!(status.success(), "{command:?}: {stderr}");
+    Ok(String::from_utf8(stdout)?)
+}
+
+/// Checks that a command fails with a message that contains `expected`.
+fn fails(command: &mut Command, expected: &str) -> Result<()> {
+    let output = command.output()?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        !output.status.success() && stderr.contains(expected),
+        "{command:?} was to fail with {expected:?}: {stderr}"
+    );
+    Ok(())
+}
+
+fn admin_kubeconfig(cluster: &Cluster) -> Result<Value> {
+    cluster.kubectl(KUBECTL)?.json(&["config", "view", "--raw"])
+}
+
+/// Writes a kubeconfig with one context into the cluster's scratch directory.
+fn write_kubeconfig(cluster: &Cluster, server: &Value, user: &Value) -> Result<PathBuf> {
+    let document = json!({
+        "current-context": "c",
+        "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u", "namespace": "kube-public"}}],
+        "clusters": [{"name": "c", "cluster": server}],
+        "users": [{"name": "u", "user": user}],
+    });
+    let path = cluster.scratch().join("user.kubeconfig");
+    std::fs::write(&path, document.to_string())?;
+    Ok(path)
+}
+
+fn shows_its_version_everywhere(cluster: &Cluster) -> Result<()> {
+    let release = env!("CARGO_PKG_VERSION");
+    let mut git = Command::new("git");
+    let head = succeeds(git.args(["--git-dir=../.git", "rev-parse", "HEAD"]));
+    let (shown, semver) = match head.as_ref().ok().and_then(|head| head.get(..12)) {
+        Some(commit) => (
+            format!("{release} ({commit})"),
+            format!("{release}+{commit}"),
+        ),
+        None => (release.to_owned(), release.to_owned()),
+    };
+    let printed = succeeds(&mut command("", "--version")?)?;
+    ensure!(printed == format!("trireme {shown}\n"), "{printed}");
+    let status = succeeds(&mut command(cluster.data().join("kubeconfig"), "status")?)?;
+    let nodes = cluster.kubectl(KUBECTL)?.ok(&["get", "nodes"])?;
+    for (table, name, version) in [
+        (&status, "server-1", format!(" {semver}")),
+        (&status, "node-1", format!("-trireme{semver}")),
+        (&nodes, "node-1", format!("-trireme{semver}")),
+    ] {
+        let row = table.lines().find(|row| row.starts_with(name));
+        ensure!(
+            row.context("a row")?.trim_end().ends_with(&version),
+            "{table}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn commands_follow_the_kubeconfig_and_rbac() -> Result<()> {
+    let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
+    shows_its_version_everywhere(&cluster)?;
+    permissions::each_operation_has_its_own_rule(&cluster)?;
+    kubeconfig::every_form_that_kubectl_accepts_works(&cluster)?;
+    let other = Cluster::up(&["--servers", "1", "--nodes", "0"])?;
+    kubeconfig::the_context_selects_the_cluster(&cluster, &other)?;
+    other.down()?;
+    cluster.down()
+}
+
+#[test]
+fn a_backup_url_is_rejected_before_anything_is_created() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    // Each line has a second error, so that a build without the check starts nothing either.
+    for line in ["server --bootstrap", "up --registries missing"] {
+        let mut command = command("", &format!("{line} --data data"))?;
+        command.current_dir(directory.path());
+        command.env("TRIREME_BACKUP_DIRECTORY", "s3://bucket/backups");
+        fails(&mut command, "URLs are not supported")?;
+    }
+    let created = std::fs::metadata(directory.path().join("data"));
+    ensure!(created.is_err_and(|error| error.kind() == ErrorKind::NotFound));
+    Ok(())
+}
