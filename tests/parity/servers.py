@@ -57,7 +57,12 @@ class Server:
 def ours(kubeconfig, scratch):
     with open(kubeconfig) as file:
         config = yaml.safe_load(file)
-    cluster, user = config["clusters"][0]["cluster"], config["users"][0]["user"]
+
+    def named(kind, name):
+        return next(entry[kind] for entry in config[f"{kind}s"] if entry["name"] == name)
+
+    current = named("context", config["current-context"])
+    cluster, user = named("cluster", current["cluster"]), named("user", current["user"])
     context = ssl.create_default_context(cadata=base64.b64decode(cluster["certificate-authority-data"]).decode())
     with open(f"{scratch}/client.pem", "wb") as file:
         file.write(base64.b64decode(user["client-certificate-data"]) + base64.b64decode(user["client-key-data"]))
