@@ -64,17 +64,19 @@ fn write_kubeconfig(cluster: &Cluster, server: &Value, user: &Value) -> Result<P
 
 fn shows_its_version_everywhere(cluster: &Cluster) -> Result<()> {
     let release = env!("CARGO_PKG_VERSION");
-    let mut git = Command::new("git");
-    let head = succeeds(git.args(["--git-dir=../.git", "rev-parse", "HEAD"]));
-    let (shown, semver) = match head.as_ref().ok().and_then(|head| head.get(..12)) {
-        Some(commit) => (
-            format!("{release} ({commit})"),
-            format!("{release}+{commit}"),
-        ),
-        None => (release.to_owned(), release.to_owned()),
-    };
     let printed = succeeds(&mut command("", "--version")?)?;
-    ensure!(printed == format!("trireme {shown}\n"), "{printed}");
+    let suffix = printed.trim().strip_prefix(&format!("trireme {release}"));
+    let commit = suffix.context("the version")?.trim_matches([' ', '(', ')']);
+    // Not compared with HEAD, which may have moved since the build.
+    let is_known = |name: &str| {
+        let mut git = Command::new("git");
+        succeeds(git.args(["--git-dir=../.git", "cat-file", "-e", name])).is_ok()
+    };
+    ensure!(is_known(commit) == is_known("HEAD"), "{printed}");
+    let semver = match commit {
+        "" => release.to_owned(),
+        commit => format!("{release}+{commit}"),
+    };
     let status = succeeds(&mut command(cluster.data().join("kubeconfig"), "status")?)?;
     let nodes = cluster.kubectl(KUBECTL)?.ok(&["get", "nodes"])?;
     for (table, name, version) in [
