@@ -3,11 +3,15 @@
 //!
 //! A file is written beside its place and renamed. Its owner alone can read it, since most hold keys, or what Secrets said.
 
+mod servers;
+
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+
+pub use servers::{KnownServers, ServersFile};
 
 /// Of the file on its way; after a power cut one may be left.
 pub const BESIDE: &str = ".new";
