@@ -1,6 +1,7 @@
 //! The gRPC form: the same typed requests as REST, from other messages.
 
 mod health;
+mod members;
 mod permission;
 mod resources;
 mod services;
@@ -31,6 +32,7 @@ pub(crate) fn services(api: &Arc<Api>) -> GrpcServices {
         .max_encoding_message_size(usize::MAX);
     let others = api.config.extra_grpc.clone();
     let services = others.with(resources).with(health::server(api.clone()));
+    let services = services.with(members::server(api.clone()));
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(trireme_proto::FILE_DESCRIPTOR_SET)

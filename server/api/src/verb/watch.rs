@@ -31,6 +31,9 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How often a quiet watch says which revision it has reached. kube-apiserver's minute is too seldom for
 /// clients that want to resume after compaction; a bookmark costs some 200 bytes.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a quiet watch checks that this server still has contact with the quorum. It must exceed the interval of the
+/// replica's progress reports, which a check restarts.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Items handed on at once: bounds the memory of one frame of a large initial list.
 const MAX_BATCH: usize = 256;
 
@@ -192,7 +195,8 @@ impl Watching {
         }
         loop {
             let source = self.source.as_mut()?;
-            let wake = self.next_bookmark.min(self.deadline);
+            let check = Instant::now() + QUORUM_CHECK_INTERVAL;
+            let wake = self.next_bookmark.min(self.deadline).min(check);
             let happened = tokio::select! {
                 happened = tokio::time::timeout_at(wake, source.next()) => happened,
                 // Clients go on at another server at once, instead of being cut off when patience ends.
@@ -218,6 +222,8 @@ impl Watching {
                     } else if self.api.store.in_touch().await.is_err() {
                         // Nothing would ever come. The client goes on at another server.
                         return None;
+                    } else if now < self.next_bookmark {
+                        continue;
                     } else {
                         self.next_bookmark = now + BOOKMARK_INTERVAL;
                     }

@@ -1,0 +1,143 @@
+//! `trireme.v1.Members`: streams the member list and this server's quorum status to clients.
+//!
+//! A list is sent only after a linearizable read, so a stale or isolated server never reports one. One shared monitor
+//! repeats that read while any stream is open; an idle stream has no timer and sends nothing.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use futures_util::Stream;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Request, Response, Status};
+use trireme_proto::v1::members_server::{Members, MembersServer};
+use trireme_proto::v1::{MemberList, WatchMembersRequest};
+use trireme_raft::Replica;
+
+use crate::api::Api;
+
+/// Pause between quorum checks. A check costs one Raft heartbeat round.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A check that takes longer fails. It outlasts an election, and leaves a node most of its 10 s lease to fail over.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct Service {
+    api: Arc<Api>,
+    monitor: Mutex<Weak<Monitor>>,
+}
+
+pub(super) fn server(api: Arc<Api>) -> MembersServer<Service> {
+    MembersServer::new(Service {
+        api,
+        monitor: Mutex::default(),
+    })
+}
+
+/// Returns the current voters, or a list without quorum if this replica cannot confirm that it is up to date.
+async fn check(replica: &Replica) -> MemberList {
+    let read = tokio::time::timeout(CHECK_TIMEOUT, replica.read_barrier()).await;
+    let status = replica.status();
+    if !matches!(read, Ok(Ok(_))) || !status.voters.contains(&status.id) {
+        return MemberList::default();
+    }
+    let voters = status.voters.iter().filter_map(|id| status.members.get(id));
+    MemberList {
+        has_quorum: true,
+        addresses: voters.map(|member| member.api_address.clone()).collect(),
+    }
+}
+
+/// Repeats [`check`] until it is dropped.
+struct Monitor {
+    /// `None` until the first check has finished.
+    latest: watch::Receiver<Option<MemberList>>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl Monitor {
+    fn start(replica: Arc<Replica>) -> Monitor {
+        let (sender, latest) = watch::channel(None);
+        let task = tokio::spawn(async move {
+            loop {
+                let list = Some(check(&replica).await);
+                if *sender.borrow() != list {
+                    sender.send_replace(list);
+                }
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        });
+        Monitor {
+            latest,
+            _task: AbortOnDropHandle::new(task),
+        }
+    }
+}
+
+struct Subscription {
+    replica: Arc<Replica>,
+    latest: watch::Receiver<Option<MemberList>>,
+    sent: Option<MemberList>,
+    _monitor: Arc<Monitor>,
+}
+
+impl Subscription {
+    /// Returns the next list that differs from the one sent last.
+    async fn next(&mut self) -> Option<MemberList> {
+        loop {
+            if self.sent.is_some() {
+                let agrees = *self.latest.borrow_and_update() == self.sent;
+                if agrees {
+                    self.latest.changed().await.ok()?;
+                } else {
+                    // The monitor may never see what this stream saw.
+                    let _ = tokio::time::timeout(CHECK_INTERVAL, self.latest.changed()).await;
+                }
+            }
+            let has_quorum = self.latest.borrow().as_ref().map(|list| list.has_quorum);
+            let list = match has_quorum {
+                Some(false) => MemberList::default(),
+                // The monitor's list may be older than one that the client got from another server. Concurrent checks share
+                // one read.
+                _ => check(&self.replica).await,
+            };
+            if self.sent.as_ref() != Some(&list) {
+                self.sent = Some(list.clone());
+                return Some(list);
+            }
+        }
+    }
+}
+
+impl Service {
+    fn subscribe(&self) -> Subscription {
+        let replica = self.api.store.replica().clone();
+        let mut shared = self.monitor.lock().unwrap_or_else(PoisonError::into_inner);
+        let running = shared.upgrade();
+        let monitor = running.unwrap_or_else(|| Arc::new(Monitor::start(replica.clone())));
+        *shared = Arc::downgrade(&monitor);
+        Subscription {
+            replica,
+            latest: monitor.latest.clone(),
+            sent: None,
+            _monitor: monitor,
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Members for Service {
+    type WatchStream = Pin<Box<dyn Stream<Item = Result<MemberList, Status>> + Send>>;
+
+    async fn watch(
+        &self,
+        _: Request<WatchMembersRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let start = (self.subscribe(), self.api.closing.clone());
+        let lists = futures_util::stream::unfold(start, |(mut subscription, closing)| async move {
+            let list = closing.run_until_cancelled(subscription.next()).await??;
+            Some((Ok(list), (subscription, closing)))
+        });
+        Ok(Response::new(Box::pin(lists)))
+    }
+}
