@@ -1,6 +1,7 @@
 //! One port for REST (HTTP/1.1, HTTP/2) and gRPC, over TLS with optional client certificates.
 
 mod browser;
+mod failover;
 mod pages;
 
 use std::convert::Infallible;
@@ -31,6 +32,7 @@ use crate::grpc::GrpcServices;
 use crate::identity::Identity;
 use crate::respond::{self, Body};
 use crate::{authenticate, failure, grpc};
+use failover::Failover;
 
 /// Pause after `accept` failed, usually for want of file descriptors: enough for some to be freed,
 /// short enough not to be noticed.
@@ -231,6 +233,9 @@ impl Port {
             .keep_alive_interval(Some(KEEP_ALIVE))
             .keep_alive_timeout(KEEP_ALIVE);
         let asked = CancellationToken::new();
+        let replica = api.store.replica().clone();
+        let failover = Failover::new(move || replica.is_lost());
+        let close = failover.close.clone();
         let service = {
             let (api, asked) = (api.clone(), asked.clone());
             hyper::service::service_fn(move |mut request: Request<Incoming>| {
@@ -239,8 +244,9 @@ impl Port {
                     request.extensions_mut().insert(peer);
                 }
                 let (api, services, identity) = (api.clone(), services.clone(), identity.clone());
+                let (failover, xds) = (failover.clone(), Failover::is_passive_xds(&request));
                 let answer = request_of(api, services, pages.clone(), identity, request);
-                async move { Ok::<_, Infallible>(answer.await) }
+                async move { Ok::<_, Infallible>(failover.apply(xds, answer.await)) }
             })
         };
         let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
@@ -255,6 +261,7 @@ impl Port {
             tokio::select! {
                 () = silence => Err("no request came in time"),
                 () = shutdown.cancelled() => Ok(()),
+                () = close.cancelled() => Ok(()),
             }
         };
         // As a set it is looked at when it has news, not whenever the connection has.
@@ -332,6 +339,7 @@ async fn grpc_of(
 ) -> Response<Body> {
     let path = request.uri().path();
     let open = path.starts_with("/grpc.health.v1.Health/")
+        || path == "/trireme.v1.Members/Watch"
         || api
             .config
             .open_grpc_methods
