@@ -2,18 +2,21 @@
 
 use std::error::Error as _;
 use std::future::Future;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use rand::Rng;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::Code;
-use tonic::transport::Channel;
+use trireme_files::KnownServers;
 
-use crate::authentication::{self, Authentication};
-use crate::connect::{self, Dialer, was_not_sent};
+use crate::authentication::{Authentication, Channel};
+use crate::connect::{Dialer, was_not_sent};
 use crate::error::{Error, status_of};
+use crate::members::{self, Tracking};
+use crate::pool::{Connection, Pool, Scope};
 
 /// A call ends by then, whatever happens. Long enough for an election and a slow disk.
 pub(crate) const CALL_DEADLINE: Duration = Duration::from_secs(15);
@@ -24,6 +27,10 @@ const READ_ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
 /// Pauses between rounds over all servers: from an in-machine round trip to about an election.
 const BACK_OFF_FIRST: Duration = Duration::from_millis(25);
 const BACK_OFF_MAX: Duration = Duration::from_millis(400);
+
+/// How long a call still waits for a server without quorum after another server has reported quorum. After an election the
+/// servers recover within moments of each other.
+const ABANDON_GRACE: Duration = Duration::from_secs(1);
 
 /// Attempts of one call. The deadline ends it sooner unless servers refuse instantly.
 const ATTEMPTS_MAX: u32 = 100;
@@ -39,10 +46,10 @@ pub(crate) enum Repeat {
 
 /// The servers of a cluster, each with a lazily made connection.
 pub(crate) struct Servers {
-    addresses: Vec<String>,
-    channels: Vec<Channel>,
-    /// The server that answered last.
-    preferred: AtomicUsize,
+    pub(crate) pool: Arc<Pool>,
+    /// `None` if only the configured addresses are used.
+    tracking: Option<Tracking>,
+    tracker: OnceLock<JoinHandle<()>>,
     deadline: Duration,
     pub(crate) authentication: Authentication,
 }
@@ -58,47 +65,43 @@ enum Verdict {
     },
 }
 
+impl Drop for Servers {
+    fn drop(&mut self) {
+        if let Some(tracker) = self.tracker.get() {
+            tracker.abort();
+        }
+    }
+}
+
 impl Servers {
+    /// Returns servers without member tracking.
     pub(crate) fn new(
         addresses: Vec<String>,
         tls: Arc<rustls::ClientConfig>,
         dialer: Dialer,
         deadline: Duration,
     ) -> Result<Servers, Error> {
-        if addresses.is_empty() {
-            return Err(Error::Request("no server addresses given".to_string()));
-        }
-        let channels = addresses
-            .iter()
-            .map(|address| {
-                connect::channel(address, tls.clone(), dialer.clone())
-                    .map_err(|e| Error::Request(format!("server address {address:?}: {e}")))
-            })
-            .collect::<Result<_, _>>()?;
-        Ok(Servers {
-            addresses,
-            channels,
-            preferred: AtomicUsize::new(0),
+        let known = watch::Sender::new(KnownServers::configured(&addresses));
+        let pool = Pool::new(addresses, tls, dialer, known)?;
+        Ok(Servers::with_pool(pool, None, deadline))
+    }
+
+    pub(crate) fn with_pool(pool: Pool, tracking: Option<Tracking>, deadline: Duration) -> Servers {
+        Servers {
+            pool: Arc::new(pool),
+            tracking,
+            tracker: OnceLock::new(),
             deadline,
             authentication: Authentication::default(),
-        })
+        }
     }
 
-    pub(crate) fn addresses(&self) -> &[String] {
-        &self.addresses
-    }
-
-    /// The server that the next call asks first.
-    pub(crate) fn preferred(&self) -> &str {
-        &self.addresses[self.preferred.load(Ordering::Relaxed) % self.addresses.len()]
-    }
-
-    /// Makes the next call start at another server, unless one was already chosen meanwhile.
-    fn leave(&self, index: usize) {
-        let next = (index + 1) % self.addresses.len();
-        let _ = self
-            .preferred
-            .compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
+    /// Starts member tracking, unless it is running or disabled.
+    pub(crate) fn start_tracking(&self) {
+        if let Some(tracking) = &self.tracking {
+            let start = || tokio::spawn(members::track(self.pool.clone(), tracking.clone()));
+            self.tracker.get_or_init(start);
+        }
     }
 
     /// Sends a request until a server decides about it. `send` gets the channel and how long the
@@ -110,32 +113,75 @@ impl Servers {
         send: F,
     ) -> Result<T, Error>
     where
-        F: Fn(authentication::Channel, Duration) -> Answer,
+        F: Fn(Channel, Duration) -> Answer,
+        Answer: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let calling = self.call_in(Scope::Cluster, operation, repeat, send);
+        Ok(calling.await?.0)
+    }
+
+    /// Like [`Servers::call`], for requests about the server that receives them: discovered members are not used.
+    pub(crate) async fn call_configured<T, F, Answer>(
+        &self,
+        operation: &str,
+        repeat: Repeat,
+        send: F,
+    ) -> Result<T, Error>
+    where
+        F: Fn(Channel, Duration) -> Answer,
+        Answer: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let calling = self.call_in(Scope::Configured, operation, repeat, send);
+        Ok(calling.await?.0)
+    }
+
+    /// Like [`Servers::call`], and also returns the connection that carried the response.
+    pub(crate) async fn call_in<T, F, Answer>(
+        &self,
+        scope: Scope,
+        operation: &str,
+        repeat: Repeat,
+        send: F,
+    ) -> Result<(T, Arc<Connection>), Error>
+    where
+        F: Fn(Channel, Duration) -> Answer,
         Answer: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
         let headers = self.authentication.headers().await?;
+        if scope == Scope::Cluster {
+            self.start_tracking();
+        }
         let deadline = Instant::now() + self.deadline;
         let mut back_off = BACK_OFF_FIRST;
         let mut last: Option<Error> = None;
+        let mut connection = self.pool.first(scope)?;
+        let mut tried = None;
         for attempt in 1..=ATTEMPTS_MAX {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
                 break;
             }
-            let index = self.preferred.load(Ordering::Relaxed) % self.addresses.len();
             let allowed = match repeat {
                 Repeat::Safe => remaining.min(READ_ATTEMPT_DEADLINE),
                 Repeat::Unsafe => remaining,
             };
-            let sending = send(headers.attach(self.channels[index].clone()), allowed);
-            let verdict = match tokio::time::timeout(allowed, sending).await {
-                Ok(Ok(response)) => return Ok(response.into_inner()),
-                Ok(Err(status)) => self.judge(operation, repeat, index, &status),
-                Err(_) => {
+            let sending = send(headers.attach(connection.channel.clone()), allowed);
+            let outcome = tokio::select! {
+                biased;
+                outcome = tokio::time::timeout(allowed, sending) => outcome.map_err(|_| {
+                    self.pool.suspect(&connection);
+                    format!("no answer within {} ms", allowed.as_millis())
+                }),
+                () = abandoned(&connection) => Err("the server has lost quorum".to_owned()),
+            };
+            let verdict = match outcome {
+                Ok(Ok(response)) => return Ok((response.into_inner(), connection)),
+                Ok(Err(status)) => self.judge(operation, repeat, &connection, &status),
+                Err(cause) => {
                     let error = Error::Lost {
                         operation: operation.to_string(),
-                        server: self.addresses[index].clone(),
-                        cause: format!("no answer within {} ms", allowed.as_millis()),
+                        server: connection.address.clone(),
+                        cause,
                     };
                     match repeat {
                         Repeat::Safe => Verdict::Again {
@@ -155,12 +201,17 @@ impl Servers {
                     error,
                 } => {
                     tracing::debug!(operation, attempt, %error, "asking again");
-                    last = Some(error);
-                    if elsewhere {
-                        self.leave(index);
+                    // A server's response explains more than an unreachable address.
+                    if error.status().is_some() || !matches!(last, Some(Error::Status(_))) {
+                        last = Some(error);
                     }
+                    connection = match elsewhere {
+                        true => self.pool.next(scope, &connection, &mut tried)?,
+                        false => self.pool.first(scope)?,
+                    };
                     // Another server may answer at once; pause only when all were asked.
-                    let round_done = (attempt as usize).is_multiple_of(self.addresses.len());
+                    let count = self.pool.addresses(scope).len();
+                    let round_done = (attempt as usize).is_multiple_of(count);
                     let pause = match pause {
                         Some(pause) => pause,
                         None if elsewhere && !round_done => continue,
@@ -182,7 +233,7 @@ impl Servers {
             Some(error @ Error::Status(_)) => error,
             last => Error::Unreachable {
                 operation: operation.to_string(),
-                servers: self.addresses.join(", "),
+                servers: self.pool.addresses(scope).join(", "),
                 cause: last.map_or("no time left".to_string(), |error| error.to_string()),
             },
         })
@@ -192,7 +243,7 @@ impl Servers {
         &self,
         operation: &str,
         repeat: Repeat,
-        index: usize,
+        connection: &Arc<Connection>,
         status: &tonic::Status,
     ) -> Verdict {
         if let Some(answer) = status_of(status) {
@@ -213,7 +264,7 @@ impl Servers {
                 _ => Verdict::Return(Error::Status(answer)),
             };
         }
-        let server = self.addresses[index].clone();
+        let server = connection.address.clone();
         let lost = Error::Lost {
             operation: operation.to_string(),
             server: server.clone(),
@@ -227,6 +278,10 @@ impl Servers {
                 status.code(),
                 Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Unknown
             );
+        // The request's own `grpc-timeout` may expire before the attempt's timer does.
+        if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) {
+            self.pool.suspect(connection);
+        }
         if not_sent || (transport && repeat == Repeat::Safe) {
             Verdict::Again {
                 elsewhere: true,
@@ -234,7 +289,7 @@ impl Servers {
                 error: lost,
             }
         } else if transport {
-            self.leave(index);
+            self.pool.leave(connection);
             Verdict::Return(lost)
         } else {
             Verdict::Return(Error::Protocol {
@@ -245,6 +300,13 @@ impl Servers {
             })
         }
     }
+}
+
+/// Completes when a call should stop waiting for this connection's server.
+async fn abandoned(connection: &Connection) {
+    // The connection owns the sender, so waiting cannot fail.
+    drop(connection.abandoned.subscribe().wait_for(|it| *it).await);
+    tokio::time::sleep(ABANDON_GRACE).await;
 }
 
 /// The innermost cause of a transport error, which says more than "transport error".

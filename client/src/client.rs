@@ -29,7 +29,7 @@ const LIST_RESTARTS_MAX: u32 = 3;
 /// How to reach a cluster.
 #[derive(Clone)]
 pub struct ClientConfig {
-    /// `host:port` of every server's API.
+    /// `host:port` of one or more servers, or of a load balancer in front of them.
     pub servers: Vec<String>,
     pub tls: Arc<rustls::ClientConfig>,
     /// Recorded in `managedFields` as the author of writes.
@@ -172,23 +172,19 @@ pub(crate) fn timed<T>(message: T, allowed: Duration) -> tonic::Request<T> {
 }
 
 impl Client {
-    /// Makes a client; connections are made when they are first needed.
+    /// Creates a client. It connects at its first call, and from then on tracks the cluster's members in memory.
     pub fn new(config: ClientConfig) -> Result<Client, Error> {
-        let servers = Servers::new(config.servers, config.tls, config.dialer, config.deadline)?;
-        Ok(Client {
-            servers: Arc::new(servers),
-            field_manager: config.field_manager.into(),
-        })
+        Client::tracking(config, Default::default(), Default::default())
     }
 
-    /// Every server's `host:port`.
+    /// Returns the configured addresses. [`Client::known_servers`] returns the current ones.
     pub fn servers(&self) -> &[String] {
-        self.servers.addresses()
+        &self.servers.pool.configured
     }
 
     /// The server that the next call asks first.
     pub fn preferred_server(&self) -> &str {
-        self.servers.preferred()
+        self.servers.pool.preferred()
     }
 
     /// The same connections under another field manager.
@@ -583,8 +579,8 @@ impl Client {
         })
     }
 
-    /// Watches a kind. The stream ends with an error when its server goes; see
-    /// [`Informer`](crate::Informer) for one that does not.
+    /// Watches a kind. The stream ends when its server fails or the client moves to another server; see
+    /// [`Informer`](crate::Informer) for one that resumes.
     pub fn watch<'a>(
         &'a self,
         kind: &'a Kind,

@@ -131,7 +131,7 @@ impl Client {
                 only_this_server: true,
             };
             self.servers
-                .call("server status", Repeat::Safe, |channel, allowed| {
+                .call_configured("server status", Repeat::Safe, |channel, allowed| {
                     let request = timed(message, allowed);
                     async move { cluster(channel).status(request).await }
                 })
@@ -178,7 +178,7 @@ impl Client {
         Box::pin(async move {
             let message = v1::SetAuthorityRequest { ca_pem, ca_key_pem };
             self.servers
-                .call("set authority", Repeat::Safe, |channel, allowed| {
+                .call_configured("set authority", Repeat::Safe, |channel, allowed| {
                     let request = timed(message.clone(), allowed);
                     async move { cluster(channel).set_authority(request).await }
                 })

@@ -10,6 +10,9 @@
 //! change twice or skips one, except that what happens between two lists is delivered as its
 //! outcome.
 //!
+//! A [`Client`] tracks the cluster's members and leaves a server that loses quorum; [`Client::with_state_file`] keeps the
+//! member list across restarts.
+//!
 //! Deliberately absent: caching of reads, and the REST form of the API.
 
 mod authentication;
@@ -23,8 +26,10 @@ mod error;
 mod event;
 mod informer;
 pub mod kubeconfig;
+mod members;
 mod mesh;
 mod page;
+mod pool;
 mod tls;
 mod token;
 mod unverified;
@@ -39,8 +44,10 @@ pub use connect::{Dialer, Stream, tcp_dialer};
 pub use error::Error;
 pub use event::{Event, EventRecorder, EventWriter, events};
 pub use informer::{Change, Informer, InformerOptions};
+pub use members::persist_servers;
 pub use tls::{TlsError, certificate_sha256, client_config, live_config, pinned_config};
 pub use token::{JoinToken, TokenError};
+pub use trireme_files::KnownServers;
 pub use trireme_proto::v1;
 pub use unverified::unverified_config;
 pub use watch::{Watch, WatchEvent, WatchOptions};

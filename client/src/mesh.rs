@@ -6,6 +6,7 @@ use crate::authentication::Channel;
 use crate::call::Repeat;
 use crate::client::{Client, timed};
 use crate::error::Error;
+use crate::pool::Scope;
 use crate::v1;
 use crate::v1::mesh_client::MeshClient;
 
@@ -24,12 +25,17 @@ impl Client {
     ) -> BoxFuture<'_, Result<v1::MeshStatusReply, Error>> {
         Box::pin(async move {
             let message = v1::MeshStatusRequest { only_this_server };
-            self.servers
-                .call("mesh status", Repeat::Safe, |channel, allowed| {
-                    let request = timed(message, allowed);
-                    async move { mesh(channel).status(request).await }
-                })
-                .await
+            let scope = match only_this_server {
+                true => Scope::Configured,
+                false => Scope::Cluster,
+            };
+            let asking =
+                self.servers
+                    .call_in(scope, "mesh status", Repeat::Safe, |channel, allowed| {
+                        let request = timed(message, allowed);
+                        async move { mesh(channel).status(request).await }
+                    });
+            Ok(asking.await?.0)
         })
     }
 

@@ -1,6 +1,9 @@
 //! A watch on one server: a stream of changes until that server or the caller ends it.
 
+use std::sync::Arc;
+
 use serde_json::Value;
+use tokio::sync::watch;
 use tonic::Streaming;
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
@@ -8,6 +11,7 @@ use trireme_model::status::Status;
 use crate::call::Repeat;
 use crate::client::{Client, Read, decode_by, describe, resource, resources};
 use crate::error::{Error, status_of};
+use crate::pool::{Connection, Scope};
 use crate::v1;
 
 #[derive(Clone, Debug, Default)]
@@ -33,8 +37,10 @@ pub enum WatchEvent {
 
 pub struct Watch {
     operation: String,
-    server: String,
-    stream: Streaming<v1::WatchEvent>,
+    connection: Arc<Connection>,
+    confirmed: watch::Receiver<Option<Arc<Connection>>>,
+    /// `None` once the client has moved to another server.
+    stream: Option<Streaming<v1::WatchEvent>>,
 }
 
 pub(crate) async fn open(
@@ -52,9 +58,10 @@ pub(crate) async fn open(
         resource_version: options.resource_version.clone(),
         bookmarks: options.bookmarks,
     };
-    let stream = client
+    let confirmed = client.servers.pool.confirmed.subscribe();
+    let (stream, connection) = client
         .servers
-        .call(&operation, Repeat::Safe, |channel, _| {
+        .call_in(Scope::Cluster, &operation, Repeat::Safe, |channel, _| {
             // No deadline in the request: it would end the stream.
             let request = tonic::Request::new(message.clone());
             async move { resources(channel).watch(request).await }
@@ -62,20 +69,43 @@ pub(crate) async fn open(
         .await?;
     Ok(Watch {
         operation,
-        server: client.preferred_server().to_string(),
-        stream,
+        connection,
+        confirmed,
+        stream: Some(stream),
     })
 }
 
+/// Completes when the client moves to a connection other than `own`. Only the client's current server is monitored: on any
+/// other, a watch could go silent unnoticed.
+async fn moved(confirmed: &mut watch::Receiver<Option<Arc<Connection>>>, own: &Arc<Connection>) {
+    while confirmed.changed().await.is_ok() {
+        let current = confirmed.borrow_and_update().clone();
+        if current.is_some_and(|current| !Arc::ptr_eq(&current, own)) {
+            return;
+        }
+    }
+    std::future::pending().await
+}
+
 impl Watch {
-    /// The next event; `None` when the server ended the watch in order (a timeout, a shutdown).
+    /// The next event; `None` when the watch ended normally: on a timeout, a shutdown or a move to another server.
     pub async fn next(&mut self) -> Option<Result<WatchEvent, Error>> {
         self.next_read_by(|json| serde_json::from_slice(json)).await
     }
 
     pub(crate) async fn next_read_by(&mut self, read: Read) -> Option<Result<WatchEvent, Error>> {
         loop {
-            let event = match self.stream.message().await {
+            let stream = self.stream.as_mut()?;
+            let message = tokio::select! {
+                biased;
+                message = stream.message() => Some(message),
+                () = moved(&mut self.confirmed, &self.connection) => None,
+            };
+            let Some(message) = message else {
+                self.stream = None;
+                return None;
+            };
+            let event = match message {
                 Ok(Some(event)) => event,
                 Ok(None) => return None,
                 Err(error) => {
@@ -83,7 +113,7 @@ impl Watch {
                         Some(status) => Error::Status(status),
                         None => Error::Lost {
                             operation: self.operation.clone(),
-                            server: self.server.clone(),
+                            server: self.connection.address.clone(),
                             cause: format!("{:?}: {}", error.code(), error.message()),
                         },
                     }));

@@ -7,4 +7,5 @@ mod calls;
 mod flow_control;
 mod following;
 mod joining;
+mod members;
 mod support;

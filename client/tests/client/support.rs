@@ -25,10 +25,13 @@ use tonic::codegen::Service as _;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response};
 use trireme_client::v1::cluster_server::{Cluster, ClusterServer};
+use trireme_client::v1::members_server::MembersServer;
 use trireme_client::v1::resources_server::{Resources, ResourcesServer};
 use trireme_client::{Client, ClientConfig, Dialer, Stream, client_config, v1};
 use trireme_model::kinds;
 use trireme_model::status::Status;
+
+use crate::members::FakeMembers;
 
 /// A CA and a certificate of its for the names `s0` to `s3`.
 pub struct Authority {
@@ -140,6 +143,10 @@ pub struct Faults {
     pub leaderless: AtomicBool,
     /// The next write is done, then the server dies without an answer.
     pub die_after_write: AtomicBool,
+    /// Patches hang, and watches deliver nothing more.
+    pub stale: AtomicBool,
+    /// What `trireme.v1.Members` reports; `None` on an older release, which lacks the service.
+    pub members: watch::Sender<Option<v1::MemberList>>,
     /// Requests that reached the server.
     pub requests: AtomicUsize,
 }
@@ -285,6 +292,10 @@ async fn converse(service: Service, acceptor: TlsAcceptor, stream: DuplexStream)
     let answer = service_fn(move |request: hyper::Request<Incoming>| {
         let service = service.clone();
         async move {
+            if request.uri().path().starts_with("/trireme.v1.Members/") {
+                let mut members = MembersServer::new(FakeMembers(service.faults));
+                return members.call(request).await;
+            }
             match request.uri().path().starts_with("/trireme.v1.Cluster/") {
                 true => ClusterServer::new(service).call(request).await,
                 false => ResourcesServer::new(service).call(request).await,
@@ -394,8 +405,12 @@ impl Resources for Service {
         }
         let (events, receiver) = mpsc::channel(16);
         let (store, mut changed) = (self.store.clone(), self.changed.subscribe());
+        let faults = self.faults.clone();
         tokio::spawn(async move {
             loop {
+                if faults.stale.load(Ordering::SeqCst) {
+                    return events.closed().await;
+                }
                 changed.borrow_and_update();
                 let (new, revision) = {
                     let store = store.lock().unwrap();
@@ -499,6 +514,9 @@ impl Resources for Service {
         request: Request<v1::PatchRequest>,
     ) -> Result<Response<v1::Object>, tonic::Status> {
         self.enter()?;
+        if self.faults.stale.load(Ordering::SeqCst) {
+            std::future::pending::<()>().await;
+        }
         let request = request.into_inner();
         let patch: Value = serde_json::from_slice(&request.patch).unwrap();
         let data = format!(

@@ -1,0 +1,348 @@
+//! Member tracking: keeps the server list current, and keeps the client on a server that has quorum.
+//!
+//! The client holds one `trireme.v1.Members` stream, on the connection that its calls use. When the stream breaks or reports
+//! a loss of quorum, the client opens streams to the other addresses and moves to the first server that reports quorum. If
+//! none does, calls and watches stay where they are.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, select_all};
+use rand::Rng;
+use serde_json::Value;
+use tokio::sync::watch;
+use tonic::{Code, Streaming};
+use trireme_files::{KnownServers, ServersFile};
+use trireme_model::kinds;
+
+use crate::call::Servers;
+use crate::client::{Client, ClientConfig, resource};
+use crate::error::Error;
+use crate::pool::{Connection, Pool, Scope};
+use crate::v1;
+use crate::v1::members_client::MembersClient;
+use crate::v1::resources_client::ResourcesClient;
+
+/// Head start of each address over the next in a search, so that a failover usually opens only one connection.
+const SEARCH_STAGGER: Duration = Duration::from_millis(500);
+/// Backoff between connection attempts to one address. The maximum bounds the TLS handshakes of thousands of clients that
+/// wait for a quorum.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// Pause between requests to a server that lacks the `Members` service.
+const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Pause after a failure to save the server list, for example on a full disk.
+const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How a client tracks members.
+#[derive(Clone, Default)]
+pub(crate) struct Tracking {
+    /// Whether to poll the `kubernetes` Endpoints on servers that lack the `Members` service.
+    poll_legacy: bool,
+    file: Option<ServersFile>,
+}
+
+impl Client {
+    /// Creates a client that uses only the configured addresses and does not track members.
+    pub fn fixed(config: ClientConfig) -> Result<Client, Error> {
+        let servers = Servers::new(config.servers, config.tls, config.dialer, config.deadline)?;
+        Ok(Client {
+            servers: Arc::new(servers),
+            field_manager: config.field_manager.into(),
+        })
+    }
+
+    /// Creates a client that starts from the addresses in `known` and publishes every change there. Pass a receiver to
+    /// [`persist_servers`] to save them.
+    ///
+    /// On servers before version 0.2.0 it discovers members from the `kubernetes` Endpoints, if it may read them.
+    pub fn with_known_servers(
+        config: ClientConfig,
+        known: watch::Sender<KnownServers>,
+    ) -> Result<Client, Error> {
+        Client::tracking_now(config, known, None)
+    }
+
+    /// Like [`Client::with_known_servers`], but keeps the addresses in a file. The file is ignored if it was written for
+    /// other configured addresses. A file that cannot be read or written is logged, and does not affect calls.
+    pub fn with_state_file(config: ClientConfig, path: PathBuf) -> Result<Client, Error> {
+        let file = ServersFile::new(path, &config.servers);
+        let saved = file.load().unwrap_or_else(|error| {
+            let path = file.path().display();
+            tracing::warn!(%path, %error, "failed to read the server list; using the configured addresses");
+            None
+        });
+        let known = watch::Sender::new(saved.unwrap_or_default());
+        Client::tracking_now(config, known, Some(file))
+    }
+
+    fn tracking_now(
+        config: ClientConfig,
+        known: watch::Sender<KnownServers>,
+        file: Option<ServersFile>,
+    ) -> Result<Client, Error> {
+        let tracking = Tracking {
+            poll_legacy: true,
+            file,
+        };
+        let client = Client::tracking(config, known, tracking)?;
+        client.servers.start_tracking();
+        Ok(client)
+    }
+
+    pub(crate) fn tracking(
+        config: ClientConfig,
+        known: watch::Sender<KnownServers>,
+        tracking: Tracking,
+    ) -> Result<Client, Error> {
+        known.send_if_modified(|known| {
+            if *known == KnownServers::default() {
+                *known = KnownServers::configured(&config.servers);
+            }
+            false
+        });
+        let pool = Pool::new(config.servers, config.tls, config.dialer, known)?;
+        Ok(Client {
+            servers: Arc::new(Servers::with_pool(pool, Some(tracking), config.deadline)),
+            field_manager: config.field_manager.into(),
+        })
+    }
+
+    /// Returns the current addresses and their changes. Starts member tracking if no call has started it yet.
+    pub fn known_servers(&self) -> watch::Receiver<KnownServers> {
+        self.servers.start_tracking();
+        self.servers.pool.known.subscribe()
+    }
+
+    /// Moves later calls, and the watches, to another server because the current one responds too slowly. Pending calls
+    /// continue. A server that reports quorum is left at most once in 30 seconds.
+    pub fn fail_over(&self) {
+        let pool = &self.servers.pool;
+        if let Ok(connection) = pool.first(Scope::Cluster) {
+            pool.suspect(&connection);
+        }
+    }
+}
+
+/// Calls `save` on a blocking thread after each change of `known`, and retries after errors. Completes when the sender is
+/// dropped.
+pub fn persist_servers(
+    mut known: watch::Receiver<KnownServers>,
+    save: impl Fn(&KnownServers) -> io::Result<()> + Send + Sync + 'static,
+) -> BoxFuture<'static, ()> {
+    let save = Arc::new(save);
+    Box::pin(async move {
+        while known.changed().await.is_ok() {
+            let (save, servers) = (save.clone(), known.borrow_and_update().clone());
+            let saved = tokio::task::spawn_blocking(move || save(&servers)).await;
+            if let Err(error) = saved.map_err(io::Error::other).flatten() {
+                tracing::warn!(%error, "failed to save the server list; retrying");
+                let _ = tokio::time::timeout(SAVE_RETRY_INTERVAL, known.changed()).await;
+                known.mark_changed();
+            }
+        }
+    })
+}
+
+/// Tracks members until the future is dropped.
+pub(crate) async fn track(pool: Arc<Pool>, tracking: Tracking) {
+    let known = pool.known.subscribe();
+    let persisting = async {
+        let Some(file) = tracking.file else { return };
+        let save = move |known: &KnownServers| {
+            file.save(known).map_err(|error| {
+                io::Error::new(error.kind(), format!("{}: {error}", file.path().display()))
+            })
+        };
+        persist_servers(known, save).await;
+    };
+    let following = async {
+        loop {
+            let order = pool.search_order().into_iter().zip(0..);
+            let probes = order.map(|(address, rank)| {
+                let delay = SEARCH_STAGGER * rank;
+                Box::pin(until_quorum(&pool, address, delay, tracking.poll_legacy))
+            });
+            let (found, ..) = select_all(probes).await;
+            follow(&pool, found).await;
+            tokio::time::sleep(jittered(MIN_BACKOFF)).await;
+        }
+    };
+    tokio::join!(persisting, following);
+}
+
+fn jittered(pause: Duration) -> Duration {
+    pause.mul_f64(rand::rng().random_range(0.5..1.0))
+}
+
+/// Completes when the server at `address` reports quorum.
+async fn until_quorum(
+    pool: &Pool,
+    address: String,
+    delay: Duration,
+    poll_legacy: bool,
+) -> (Probe, Members) {
+    tokio::time::sleep(delay).await;
+    let is_member = pool.known.borrow().members.contains(&address);
+    let mut backoff = MIN_BACKOFF;
+    let mut connection = pool.connection(&address);
+    loop {
+        let Ok(current) = connection else {
+            return std::future::pending().await;
+        };
+        let mut probe = Probe::new(current.clone(), poll_legacy);
+        let redial = loop {
+            match probe.next().await {
+                Report::Quorum(members) => return (probe, members),
+                // Behind a load balancer, a new connection may reach a server that has quorum.
+                Report::NoQuorum if !is_member => break true,
+                Report::NoQuorum | Report::Unsupported => {}
+                Report::Failed => break false,
+            }
+        };
+        tokio::time::sleep(jittered(backoff)).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
+        connection = match redial {
+            true => pool.dial(&address),
+            false => Ok(current),
+        };
+    }
+}
+
+/// Uses a server until it loses quorum, fails, or is left for being slow.
+async fn follow(pool: &Pool, (mut probe, mut members): (Probe, Members)) {
+    let connection = probe.connection.clone();
+    let server = connection.address.as_str();
+    pool.confirm(&connection);
+    tracing::debug!(server, "using a server that has quorum");
+    let mut confirmed = pool.confirmed.subscribe();
+    loop {
+        let changed = pool.known.send_if_modified(|known| match &members {
+            Members::All(addresses) => known.replace_members(addresses, server),
+            Members::Partial(addresses) => known.add_members(addresses),
+        });
+        if changed {
+            let members = pool.known.borrow().members.join(",");
+            tracing::debug!(members, "the server list changed");
+        }
+        let left = async { drop(confirmed.wait_for(Option::is_none).await) };
+        let report = tokio::select! {
+            report = probe.next() => report,
+            () = left => return,
+        };
+        match report {
+            Report::Quorum(next) => members = next,
+            Report::NoQuorum => {
+                tracing::warn!(server, "server has no quorum; looking for one that has");
+                break;
+            }
+            Report::Failed | Report::Unsupported => {
+                pool.leave(&connection);
+                break;
+            }
+        }
+    }
+    pool.confirmed.send_replace(None);
+}
+
+enum Members {
+    All(Vec<String>),
+    /// From the `kubernetes` Endpoints, which omit members that are down.
+    Partial(Vec<String>),
+}
+
+enum Report {
+    Quorum(Members),
+    NoQuorum,
+    /// The server cannot report its state to this client.
+    Unsupported,
+    /// The connection failed, or the server is stopping.
+    Failed,
+}
+
+/// The reports of the server behind one connection.
+struct Probe {
+    connection: Arc<Connection>,
+    poll_legacy: bool,
+    stream: Option<Streaming<v1::MemberList>>,
+    requested: bool,
+}
+
+impl Probe {
+    fn new(connection: Arc<Connection>, poll_legacy: bool) -> Probe {
+        Probe {
+            connection,
+            poll_legacy,
+            stream: None,
+            requested: false,
+        }
+    }
+
+    async fn next(&mut self) -> Report {
+        let report = self.receive().await;
+        let lacks_quorum = matches!(report, Report::NoQuorum);
+        let flag = &self.connection.lacks_quorum;
+        flag.store(lacks_quorum, Ordering::Relaxed);
+        report
+    }
+
+    async fn receive(&mut self) -> Report {
+        let stream = match self.stream.take() {
+            Some(stream) => stream,
+            None => {
+                if std::mem::replace(&mut self.requested, true) {
+                    tokio::time::sleep(LEGACY_POLL_INTERVAL).await;
+                }
+                let channel = self.connection.channel.clone();
+                let mut client = MembersClient::new(channel.clone());
+                let opened = client.watch(v1::WatchMembersRequest {}).await;
+                match opened.map_err(|status| status.code()) {
+                    Ok(response) => response.into_inner(),
+                    Err(Code::Unimplemented) if self.poll_legacy => {
+                        return read_endpoints(channel).await;
+                    }
+                    // An older server rejects an anonymous call before it looks for the service.
+                    Err(Code::Unimplemented | Code::Unauthenticated) => return Report::Unsupported,
+                    Err(_) => return Report::Failed,
+                }
+            }
+        };
+        match self.stream.insert(stream).message().await {
+            Ok(Some(list)) if list.has_quorum => Report::Quorum(Members::All(list.addresses)),
+            Ok(Some(_)) => Report::NoQuorum,
+            Ok(None) | Err(_) => Report::Failed,
+        }
+    }
+}
+
+/// Reads the `kubernetes` Endpoints. The read is linearizable, so its success also shows that the server has quorum.
+async fn read_endpoints(channel: tonic::transport::Channel) -> Report {
+    let request = v1::GetRequest {
+        resource: resource(kinds::ENDPOINTS, ""),
+        namespace: "default".to_owned(),
+        name: "kubernetes".to_owned(),
+        resource_version: String::new(),
+    };
+    let object = match ResourcesClient::new(channel).get(request).await {
+        Ok(response) => response.into_inner(),
+        Err(status) => {
+            return match crate::error::status_of(&status).map(|status| status.code) {
+                Some(503) => Report::NoQuorum,
+                Some(_) => Report::Unsupported,
+                None => Report::Failed,
+            };
+        }
+    };
+    let endpoints: Value = serde_json::from_slice(&object.json).unwrap_or_default();
+    let subset = &endpoints["subsets"][0];
+    let addresses = subset["addresses"].as_array().into_iter().flatten();
+    let addresses = addresses.filter_map(|address| {
+        let port = u16::try_from(subset["ports"][0]["port"].as_u64()?).ok()?;
+        Some(SocketAddr::new(address["ip"].as_str()?.parse().ok()?, port).to_string())
+    });
+    Report::Quorum(Members::Partial(addresses.collect()))
+}

@@ -1,0 +1,252 @@
+//! The connections of one client, and the choice of the server for each attempt.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tonic::transport::Channel;
+use trireme_files::KnownServers;
+
+use crate::connect::{self, Dialer};
+use crate::error::Error;
+
+/// A server that reports quorum is left for being slow at most this often. In an overloaded cluster every server is slow,
+/// and each move costs a TLS handshake and restarts the client's watches.
+const MIN_SUSPICION_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A lazily established connection to one address.
+pub(crate) struct Connection {
+    pub address: String,
+    pub channel: Channel,
+    /// Whether the server's last report on this connection was that it has no quorum.
+    pub lacks_quorum: AtomicBool,
+    /// Set when the server lacks quorum and another server has it: pending calls will not succeed.
+    pub abandoned: watch::Sender<bool>,
+}
+
+/// The addresses that a call may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// Configured and discovered addresses.
+    Cluster,
+    /// Configured addresses only.
+    Configured,
+}
+
+pub(crate) struct Pool {
+    pub configured: Vec<String>,
+    tls: Arc<rustls::ClientConfig>,
+    dialer: Dialer,
+    pub known: watch::Sender<KnownServers>,
+    /// The connection whose server currently reports quorum. Calls start there.
+    pub confirmed: watch::Sender<Option<Arc<Connection>>>,
+    state: Mutex<State>,
+    names: OnceLock<Box<Name>>,
+}
+
+struct State {
+    /// Where calls start while no connection is confirmed.
+    preferred: String,
+    connections: BTreeMap<String, Arc<Connection>>,
+    suspected: Option<Instant>,
+}
+
+/// An append-only list of the addresses that [`Pool::preferred`] has lent out.
+struct Name {
+    address: String,
+    next: OnceLock<Box<Name>>,
+}
+
+/// Returns the address that follows `address` in `all`, which must not be empty.
+fn successor(all: &[String], address: &str) -> String {
+    let position = all.iter().position(|it| it == address);
+    all[position.map_or(0, |index| (index + 1) % all.len())].clone()
+}
+
+impl Pool {
+    pub fn new(
+        configured: Vec<String>,
+        tls: Arc<rustls::ClientConfig>,
+        dialer: Dialer,
+        known: watch::Sender<KnownServers>,
+    ) -> Result<Pool, Error> {
+        let preferred = known.borrow().first(&configured).cloned();
+        let Some(preferred) = preferred.filter(|_| !configured.is_empty()) else {
+            return Err(Error::Request("no server addresses given".to_string()));
+        };
+        let pool = Pool {
+            configured,
+            tls,
+            dialer,
+            known,
+            confirmed: watch::Sender::new(None),
+            state: Mutex::new(State {
+                preferred,
+                connections: BTreeMap::new(),
+                suspected: None,
+            }),
+            names: OnceLock::new(),
+        };
+        // Rejects malformed addresses now rather than at the first call.
+        for address in &pool.configured {
+            pool.connection(address)?;
+        }
+        Ok(pool)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn addresses(&self, scope: Scope) -> Vec<String> {
+        match scope {
+            Scope::Cluster => self.known.borrow().candidates(&self.configured),
+            Scope::Configured => self.configured.clone(),
+        }
+    }
+
+    /// Returns the address at which the next call starts.
+    pub fn preferred(&self) -> &str {
+        let address = match self.current(Scope::Cluster) {
+            Some(connection) => connection.address.clone(),
+            None => self.state().preferred.clone(),
+        };
+        let mut slot = &self.names;
+        loop {
+            let name = slot.get_or_init(|| {
+                let (address, next) = (address.clone(), OnceLock::new());
+                Box::new(Name { address, next })
+            });
+            if name.address == address {
+                return &name.address;
+            }
+            slot = &name.next;
+        }
+    }
+
+    /// Returns a new connection that calls do not use until it is confirmed.
+    pub fn dial(&self, address: &str) -> Result<Arc<Connection>, Error> {
+        let channel = connect::channel(address, self.tls.clone(), self.dialer.clone())
+            .map_err(|error| Error::Request(format!("server address {address:?}: {error}")))?;
+        Ok(Arc::new(Connection {
+            address: address.to_owned(),
+            channel,
+            lacks_quorum: AtomicBool::new(false),
+            abandoned: watch::Sender::new(false),
+        }))
+    }
+
+    /// Returns the shared connection to an address.
+    pub fn connection(&self, address: &str) -> Result<Arc<Connection>, Error> {
+        let mut state = self.state();
+        if let Some(connection) = state.connections.get(address) {
+            return Ok(connection.clone());
+        }
+        let connection = self.dial(address)?;
+        let connections = &mut state.connections;
+        connections.insert(address.to_owned(), connection.clone());
+        Ok(connection)
+    }
+
+    fn current(&self, scope: Scope) -> Option<Arc<Connection>> {
+        match scope {
+            Scope::Cluster => self.confirmed.borrow().clone(),
+            Scope::Configured => None,
+        }
+    }
+
+    /// Returns the connection for the first attempt of a call.
+    pub fn first(&self, scope: Scope) -> Result<Arc<Connection>, Error> {
+        if let Some(connection) = self.current(scope) {
+            return Ok(connection);
+        }
+        let preferred = self.state().preferred.clone();
+        match scope == Scope::Cluster || self.configured.contains(&preferred) {
+            true => self.connection(&preferred),
+            false => self.connection(&self.configured[0]),
+        }
+    }
+
+    /// Returns the connection for the attempt after one that `failed`. `tried` is the confirmed connection that the call has
+    /// already used: the call then rotates through all addresses, without moving other calls.
+    pub fn next(
+        &self,
+        scope: Scope,
+        failed: &Arc<Connection>,
+        tried: &mut Option<Arc<Connection>>,
+    ) -> Result<Arc<Connection>, Error> {
+        let all = self.addresses(scope);
+        let next = successor(&all, &failed.address);
+        let Some(confirmed) = self.current(scope) else {
+            let mut state = self.state();
+            if state.preferred == failed.address {
+                state.preferred.clone_from(&next);
+            }
+            // Another call may have found a working server meanwhile.
+            let preferred = Some(state.preferred.clone()).filter(|it| all.contains(it));
+            drop(state);
+            return self.connection(&preferred.unwrap_or(next));
+        };
+        let before = tried.replace(confirmed.clone());
+        let is_used = |it: &Arc<Connection>| Arc::ptr_eq(it, &confirmed);
+        match is_used(failed) || before.as_ref().is_some_and(is_used) {
+            true => self.connection(&next),
+            false => Ok(confirmed),
+        }
+    }
+
+    /// Returns all addresses in the order in which to look for a server with quorum.
+    pub fn search_order(&self) -> Vec<String> {
+        let mut all = self.addresses(Scope::Cluster);
+        let preferred = self.state().preferred.clone();
+        let start = all.iter().position(|it| *it == preferred);
+        all.rotate_left(start.unwrap_or(0));
+        let known = self.known.borrow();
+        all.sort_by_key(|it| (!known.others.contains(it), !known.members.contains(it)));
+        all
+    }
+
+    /// Directs calls and watches to a connection whose server has quorum. Other connections close once they are idle.
+    pub fn confirm(&self, connection: &Arc<Connection>) {
+        let mut state = self.state();
+        state.preferred.clone_from(&connection.address);
+        let only = BTreeMap::from([(connection.address.clone(), connection.clone())]);
+        for other in std::mem::replace(&mut state.connections, only).values() {
+            if other.lacks_quorum.load(Ordering::Relaxed) {
+                other.abandoned.send_replace(true);
+            }
+        }
+        self.confirmed.send_replace(Some(connection.clone()));
+    }
+
+    /// Makes calls start at the address after this connection's, unless they have already moved.
+    pub fn leave(&self, connection: &Connection) {
+        let next = successor(&self.addresses(Scope::Cluster), &connection.address);
+        let mut state = self.state();
+        if state.preferred == connection.address {
+            state.preferred = next;
+        }
+    }
+
+    /// Leaves a server that did not respond in time, even if it reports quorum.
+    pub fn suspect(&self, connection: &Arc<Connection>) {
+        if let Some(confirmed) = self.current(Scope::Cluster) {
+            let mut state = self.state();
+            let is_recent = |at: Instant| at.elapsed() < MIN_SUSPICION_INTERVAL;
+            if !Arc::ptr_eq(&confirmed, connection) || state.suspected.is_some_and(is_recent) {
+                return;
+            }
+            state.suspected = Some(Instant::now());
+            // Behind a load balancer, only a new connection reaches another server.
+            state.connections.remove(&connection.address);
+            drop(state);
+            self.leave(connection);
+            self.confirmed.send_replace(None);
+        } else {
+            self.leave(connection);
+        }
+    }
+}
