@@ -45,7 +45,7 @@ impl Servers {
         if let Some(client) = clients.get(address) {
             return Ok(client.clone());
         }
-        let client = Client::new(ClientConfig::new(
+        let client = Client::fixed(ClientConfig::new(
             vec![address.to_owned()],
             self.tls.clone(),
             "trireme",

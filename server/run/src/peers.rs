@@ -67,8 +67,8 @@ impl Peers {
             return Ok(client.clone());
         }
         let config = ClientConfig::new(vec![address.to_owned()], self.tls.clone(), "trireme");
-        let client =
-            Client::new(config).map_err(|error| Status::internal(format!("{address}: {error}")))?;
+        let client = Client::fixed(config)
+            .map_err(|error| Status::internal(format!("{address}: {error}")))?;
         if clients.len() >= PEERS_MAX {
             clients.clear();
         }

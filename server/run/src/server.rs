@@ -310,7 +310,7 @@ async fn identify(
     named: &Ranges,
     shutdown: &CancellationToken,
 ) -> Result<Identity> {
-    if let Some(identity) = directory.identity()? {
+    if let Some(mut identity) = directory.identity()? {
         if identity.name != options.name && !options.name.is_empty() {
             bail!(
                 "{} belongs to server {:?}; it cannot become {:?} (use another --data)",
@@ -318,6 +318,11 @@ async fn identify(
                 identity.name,
                 options.name
             );
+        }
+        // Every server that this one knew may have been replaced while it was down.
+        if let Start::Join { servers, .. } = &options.start {
+            identity.others.retain(|known| !servers.contains(known));
+            identity.others.extend(servers.iter().cloned());
         }
         return Ok(identity);
     }
@@ -528,7 +533,7 @@ async fn lead(
         port_of(&identity.api_address).unwrap_or(6443)
     );
     // Through this server's own API, like any client (I1).
-    let client = match Client::new(ClientConfig::new(vec![own], tls, "trireme")) {
+    let client = match Client::fixed(ClientConfig::new(vec![own], tls, "trireme")) {
         Ok(client) => client,
         Err(error) => {
             tracing::error!(%error, "the leader's own client");
