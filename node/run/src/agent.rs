@@ -291,7 +291,8 @@ pub(crate) async fn run(
     }
     let tls = trireme_client::live_config(config.trust.clone(), config.identity.clone())
         .map_err(|error| AgentError::Tls(error.to_string()))?;
-    let client = Client::new(ClientConfig::new(config.servers.clone(), tls, "kubelet"))?;
+    let client = ClientConfig::new(config.servers.clone(), tls, "kubelet");
+    let client = Client::with_known_servers(client, config.known_servers.clone())?;
     let serving = server::tls(&config)?;
     let listener = tokio::net::TcpListener::bind(config.listen)
         .await

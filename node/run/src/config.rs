@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
+use trireme_client::KnownServers;
 use trireme_identity::{Live, Trust};
 use trireme_model::range::Range;
 use trireme_network::Cidr;
@@ -30,8 +31,10 @@ pub struct AgentConfig {
     pub name: String,
     /// The agent's directory: pods, images, runtime state.
     pub data: PathBuf,
-    /// Every API server, `host:port`.
+    /// The configured API addresses, `host:port`.
     pub servers: Vec<String>,
+    /// The addresses known at start-up. The agent publishes every change of the members here.
+    pub known_servers: watch::Sender<KnownServers>,
     /// The cluster's authorities: those of the API servers and of clients of port 10250.
     pub trust: Arc<Trust>,
     /// Hears when the agent works.
@@ -125,6 +128,7 @@ impl AgentConfig {
             manifests: data.join("manifests"),
             data,
             servers: Vec::new(),
+            known_servers: watch::Sender::default(),
             trust,
             ready: Arc::default(),
             identity,

@@ -4,6 +4,7 @@ use crate::agent::Agent;
 use crate::devices::registration::give_up;
 use crate::machine::Machine;
 use crate::{eviction, runtime_class};
+use futures_util::future::select_ok;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
@@ -24,6 +25,8 @@ const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// How often the lease is renewed: a node is given up after 10 s of silence, so that four lost
 /// renewals are forgiven.
 const LEASE_PERIOD: Duration = Duration::from_secs(2);
+/// A renewal that takes longer is also sent to another server. Together with `LEASE_PERIOD` it uses half of the lease.
+const LEASE_HEDGE_DELAY: Duration = Duration::from_secs(3);
 /// What the lease says of itself.
 pub(crate) const LEASE_DURATION_S: u64 = 10;
 /// How often the machine is looked at.
@@ -439,7 +442,6 @@ fn lease(name: &str, node_uid: Option<&str>, now: Timestamp) -> Value {
 
 /// Renews the node's lease until `shutdown`.
 pub(crate) async fn keep_lease(agent: Arc<Agent>, shutdown: CancellationToken) {
-    let name = agent.config.name.clone();
     let mut ticker = tokio::time::interval(LEASE_PERIOD);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -447,32 +449,45 @@ pub(crate) async fn keep_lease(agent: Arc<Agent>, shutdown: CancellationToken) {
             _ = ticker.tick() => {}
             () = shutdown.cancelled() => return,
         }
-        let node = agent.node.borrow().clone();
-        let uid = node.as_ref().and_then(|it| it.metadata.uid.as_deref());
-        let lease = lease(&name, uid, Timestamp::now());
-        let patched = agent
-            .client
-            .patch(
-                kinds::LEASE,
-                LEASE_NAMESPACE,
-                &name,
-                "",
-                PatchType::Merge,
-                &lease,
-            )
-            .await;
-        let result = match patched {
-            Err(error) if error.is_not_found() => {
-                agent
-                    .client
-                    .create(kinds::LEASE, LEASE_NAMESPACE, &lease)
-                    .await
-            }
-            other => other,
-        };
-        if let Err(error) = result {
+        let renewing = hedged(|| renew_lease(&agent), || agent.client.fail_over());
+        if let Some(Err(error)) = shutdown.run_until_cancelled(renewing).await {
             tracing::warn!(%error, "the node's lease was not renewed");
         }
+    }
+}
+
+/// Runs `attempt`. If it takes longer than `LEASE_HEDGE_DELAY`, calls `fail_over` and races a second attempt against it. The
+/// first one continues because in an overloaded cluster it is the more likely to finish in time.
+async fn hedged<T, E, F: Future<Output = Result<T, E>>>(
+    attempt: impl Fn() -> F,
+    fail_over: impl FnOnce(),
+) -> Result<T, E> {
+    let mut first = Box::pin(attempt());
+    if let Ok(result) = tokio::time::timeout(LEASE_HEDGE_DELAY, &mut first).await {
+        return result;
+    }
+    fail_over();
+    Ok(select_ok([first, Box::pin(attempt())]).await?.0)
+}
+
+async fn renew_lease(agent: &Agent) -> Result<Value, trireme_client::Error> {
+    let (client, name) = (&agent.client, &agent.config.name);
+    let node = agent.node.borrow().clone();
+    let uid = node.as_ref().and_then(|it| it.metadata.uid.as_deref());
+    let lease = lease(name, uid, Timestamp::now());
+    let patched = client.patch(
+        kinds::LEASE,
+        LEASE_NAMESPACE,
+        name,
+        "",
+        PatchType::Merge,
+        &lease,
+    );
+    match patched.await {
+        Err(error) if error.is_not_found() => {
+            client.create(kinds::LEASE, LEASE_NAMESPACE, &lease).await
+        }
+        other => other,
     }
 }
 
@@ -552,6 +567,25 @@ pub(crate) async fn follow_node(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_renewal_is_hedged_on_another_server_and_not_cancelled() {
+        // Seconds that the first and the second server take; whether the node fails over; seconds until the renewal.
+        for (delays, moves, expected) in
+            [([1, 1], false, 1), ([60, 1], true, 4), ([5, 60], true, 5)]
+        {
+            let (moved, start) = (std::cell::Cell::new(false), tokio::time::Instant::now());
+            let attempt = || {
+                let delay = Duration::from_secs(delays[usize::from(moved.get())]);
+                async move {
+                    tokio::time::sleep(delay).await;
+                    Ok::<_, ()>(())
+                }
+            };
+            hedged(attempt, || moved.set(true)).await.unwrap();
+            assert_eq!((moved.get(), start.elapsed().as_secs()), (moves, expected));
+        }
+    }
 
     #[test]
     fn what_a_node_was_given_is_for_its_pods() {
