@@ -1,23 +1,28 @@
 //! `trireme balance`: one local address for all servers, as k3s's agents have it.
 //!
-//! A TCP relay that tries the servers in order, the one that answered last first, and leaves those that are of no use
-//! ([`health`]). It holds no state and opens none of its clients' TLS, so that they still authenticate the server.
+//! A TCP relay that tries the servers in order, the last one used first, and leaves unhealthy ones ([`health`]). It tracks the
+//! cluster's members ([`members`]). It has no credentials and does not terminate TLS: its clients authenticate the server.
 
 mod health;
+mod members;
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use trireme_client::{Client, ClientConfig};
+use trireme_files::ServersFile;
 
 use health::Server;
+use members::{Backend, Backends};
 
 /// A server that does not accept within this time is passed over.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
@@ -31,9 +36,25 @@ pub struct Options {
     /// Address to listen at.
     #[arg(long, default_value = "127.0.0.1:6443")]
     listen: SocketAddr,
-    /// The servers' API addresses.
+    /// API addresses of one or more servers; the others are discovered.
     #[arg(long, value_delimiter = ',', required = true)]
     servers: Vec<SocketAddr>,
+    /// File that keeps the discovered servers across restarts, or `none` [default: a file in ~/.local/state/trireme]
+    #[arg(long, value_name = "FILE")]
+    state_file: Option<PathBuf>,
+}
+
+/// Returns a client that only tracks members. It has no CA to verify servers with; a forged list can misdirect connections,
+/// but their TLS handshakes then fail.
+fn member_tracker(configured: &[String], state_file: Option<PathBuf>) -> Result<Client> {
+    let mut tls = trireme_client::unverified_config()?;
+    tls.alpn_protocols = vec![b"h2".to_vec()];
+    let config = ClientConfig::new(configured.to_vec(), tls, "trireme");
+    let path = state_file.unwrap_or_else(|| ServersFile::default_path("balance", configured));
+    Ok(match path.as_os_str() == "none" {
+        true => Client::new(config)?,
+        false => Client::with_state_file(config, path)?,
+    })
 }
 
 pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
@@ -41,17 +62,23 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         .await
         .with_context(|| format!("listening at {}", options.listen))?;
     tracing::info!(listen = %options.listen, servers = ?options.servers, "balancing");
-    let servers: Arc<[Arc<Server>]> = options
-        .servers
-        .into_iter()
-        .map(|address| Arc::new(Server::new(address)))
-        .collect();
+    let configured: Vec<String> = options.servers.iter().map(ToString::to_string).collect();
+    let tracker = member_tracker(&configured, options.state_file)?;
+    let mut known = tracker.known_servers();
+    let first = known
+        .borrow()
+        .first(&configured)
+        .and_then(|it| it.parse().ok());
+    let preferred = watch::Sender::new(first);
     let tls = TlsConnector::from(Arc::new(trireme_client::unverified_config()?));
-    let mut asking = tokio::task::JoinSet::new();
-    for server in servers.iter() {
-        asking.spawn(server.clone().keep_asking(tls.clone()));
-    }
-    let preferred = Arc::new(AtomicUsize::new(0));
+    let mut backends = Backends::new(configured, listener.local_addr()?, tls);
+    backends.update(&known.borrow_and_update());
+    let servers = backends.current.subscribe();
+    let _updating = AbortOnDropHandle::new(tokio::spawn(async move {
+        while known.changed().await.is_ok() {
+            backends.update(&known.borrow_and_update());
+        }
+    }));
     let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut relays = tokio::task::JoinSet::new();
     loop {
@@ -82,35 +109,41 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
 }
 
 /// Ends when the server is of no use and another may be: clients then come again.
-async fn until_better(servers: &[Arc<Server>], server: &Server) {
+async fn until_better(servers: &watch::Receiver<Vec<Backend>>, server: &Server) {
     loop {
         server.until_useless().await;
-        if servers.iter().any(|server| !server.is_useless()) {
+        if servers.borrow().iter().any(|it| !it.server.is_useless()) {
             return;
         }
         tokio::time::sleep(ACCEPT_PAUSE).await;
     }
 }
 
-async fn relay(mut client: TcpStream, servers: &[Arc<Server>], preferred: &AtomicUsize) {
-    let first = preferred.load(Ordering::Relaxed);
-    let mut order: Vec<usize> = (0..servers.len())
-        .map(|offset| (first + offset) % servers.len())
-        .collect();
-    // Those of no use come last: they may be better than nothing.
-    order.sort_by_key(|index| servers[*index].is_useless());
-    for index in order {
-        let dial = TcpStream::connect(servers[index].address);
+async fn relay(
+    mut client: TcpStream,
+    servers: &watch::Receiver<Vec<Backend>>,
+    preferred: &watch::Sender<Option<SocketAddr>>,
+) {
+    let (mut order, first) = (servers.borrow().clone(), *preferred.borrow());
+    // Unhealthy servers come last: they may be better than nothing.
+    order.sort_by_key(|Backend { server, rank }| {
+        (server.is_useless(), *rank, Some(server.address) != first)
+    });
+    for Backend {
+        server: backend, ..
+    } in order
+    {
+        let dial = TcpStream::connect(backend.address);
         let Ok(Ok(mut server)) = tokio::time::timeout(CONNECT_TIMEOUT, dial).await else {
             continue;
         };
-        preferred.store(index, Ordering::Relaxed);
+        preferred.send_replace(Some(backend.address));
         // Small messages both ways: latency before batching. Failing only costs latency.
         let _ = (client.set_nodelay(true), server.set_nodelay(true));
         tokio::select! {
             // How it ended is for the two ends to know.
             _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {}
-            () = until_better(servers, &servers[index]) => {}
+            () = until_better(servers, &backend) => {}
         }
         return;
     }
@@ -123,17 +156,25 @@ mod tests {
 
     use super::*;
 
+    fn backends<const N: usize>(addresses: [SocketAddr; N]) -> Vec<Backend> {
+        let backend = |address| Backend {
+            server: Arc::new(Server::new(address)),
+            rank: 1,
+        };
+        addresses.map(backend).into()
+    }
+
     #[tokio::test]
     async fn passes_over_a_server_that_is_gone() -> Result<()> {
         let gone = TcpListener::bind("127.0.0.1:0").await?;
         let gone_address = gone.local_addr()?;
         drop(gone);
         let alive = TcpListener::bind("127.0.0.1:0").await?;
-        let servers = [gone_address, alive.local_addr()?].map(|it| Arc::new(Server::new(it)));
+        let (_, servers) = watch::channel(backends([gone_address, alive.local_addr()?]));
         let front = TcpListener::bind("127.0.0.1:0").await?;
         let mut client = TcpStream::connect(front.local_addr()?).await?;
         let (accepted, _) = front.accept().await?;
-        let preferred = Arc::new(AtomicUsize::new(0));
+        let preferred = watch::Sender::new(None);
         let remembers = preferred.clone();
         let relayed = tokio::spawn(async move { relay(accepted, &servers, &remembers).await });
         let (mut server, _) = alive.accept().await?;
@@ -144,7 +185,7 @@ mod tests {
         assert_eq!(text, "hello");
         client.shutdown().await?;
         relayed.await?;
-        assert_eq!(preferred.load(Ordering::Relaxed), 1);
+        assert_eq!(*preferred.borrow(), Some(alive.local_addr()?));
         Ok(())
     }
 
@@ -152,10 +193,9 @@ mod tests {
     async fn leaves_a_server_that_is_of_no_use() -> Result<()> {
         let stopped = TcpListener::bind("127.0.0.1:0").await?;
         let well = TcpListener::bind("127.0.0.1:0").await?;
-        let servers = [stopped.local_addr()?, well.local_addr()?];
-        let servers: Arc<[_]> = servers.map(|it| Arc::new(Server::new(it))).into();
+        let (members, servers) = watch::channel(backends([stopped.local_addr()?]));
         let front = TcpListener::bind("127.0.0.1:0").await?;
-        let preferred = Arc::new(AtomicUsize::new(0));
+        let preferred = watch::Sender::new(None);
         let mut relays = tokio::task::JoinSet::new();
         let mut connect = async || -> Result<TcpStream> {
             let client = TcpStream::connect(front.local_addr()?).await?;
@@ -167,7 +207,10 @@ mod tests {
         let mut client = connect().await?;
         // Held open, and silent.
         let _silent = stopped.accept().await?;
-        servers[0].set_useless(true);
+        // The healthy server joins after the connection was made.
+        let joined = backends([well.local_addr()?]);
+        members.send_modify(|members| members.extend(joined));
+        members.borrow()[0].server.set_useless(true);
         assert_eq!(
             client.read(&mut [0]).await?,
             0,

@@ -1,6 +1,7 @@
 //! `trireme node`: joins once, then runs the agent.
 
 mod renewal;
+mod servers;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,8 +11,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use trireme_client::{JoinToken, tcp_dialer};
+use tokio_util::task::AbortOnDropHandle;
+use trireme_client::{JoinToken, KnownServers, persist_servers, tcp_dialer};
 use trireme_identity::{Credential, certificate_request};
 use trireme_node::{AgentConfig, sysctl};
 use trireme_proto::v1::{JoinRequest, join_request};
@@ -23,13 +26,14 @@ use crate::server::{host_name, read_token, server_address};
 use crate::shim;
 use crate::up::state::lock;
 use renewal::Renewal;
+use servers::SavedServers;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// The cluster's servers: HOST:PORT[,HOST:PORT...]
+    /// Servers of the cluster, or a load balancer: HOST:PORT[,HOST:PORT...]. The node discovers the other servers
     #[arg(long, value_delimiter = ',', value_parser = server_address)]
     join: Vec<String>,
     /// The join token; `trireme token` on a server prints it
@@ -84,7 +88,8 @@ pub struct Options {
 struct Joined {
     name: String,
     address: IpAddr,
-    servers: Vec<String>,
+    #[serde(flatten)]
+    servers: SavedServers,
     service_cidr: String,
     cluster_cidr: String,
     cluster_domain: String,
@@ -152,11 +157,6 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
                 joined.second = second;
                 directory.write("node.json", &serde_json::to_string_pretty(&joined)?)?;
             }
-            for server in &options.join {
-                if !joined.servers.contains(server) {
-                    joined.servers.push(server.clone());
-                }
-            }
             joined
         }
         None => {
@@ -177,14 +177,21 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             join(&directory, &name, address, servers, &token, &shutdown).await?
         }
     };
-    let renewal = Renewal::open(&directory, &joined.servers)?;
+    let configured = match options.join.is_empty() {
+        true => joined.servers.servers.iter().take(1).cloned().collect(),
+        false => options.join,
+    };
+    let known_servers = watch::Sender::new(joined.servers.known());
+    let _saving = keep_servers_saved(&directory, &joined, known_servers.subscribe());
+    let renewal = Renewal::open(&directory, &configured, known_servers.subscribe())?;
     renewal.come_back(&shutdown).await?;
     let (identity, trust) = (renewal.identity(), renewal.trust());
     tokio::spawn(renewal.keep(shutdown.clone()));
     let mut config = AgentConfig::new(&joined.name, &options.data, joined.address, identity, trust);
     config.version = crate::version::semver();
     config.second_ip = joined.second;
-    config.servers = joined.servers;
+    config.servers = configured;
+    config.known_servers = known_servers;
     if let Some(manifests) = options.manifests {
         config.manifests = manifests;
     }
@@ -227,6 +234,24 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     trireme_node::run(config, shutdown)
         .await
         .context("node agent")
+}
+
+/// Rewrites `node.json` whenever the members change, until the handle is dropped.
+fn keep_servers_saved(
+    directory: &Directory,
+    joined: &Joined,
+    known: watch::Receiver<KnownServers>,
+) -> AbortOnDropHandle<()> {
+    let (directory, joined) = (directory.clone(), joined.clone());
+    let save = move |known: &KnownServers| {
+        let mut joined = joined.clone();
+        joined.servers.update(known);
+        tracing::info!(servers = ?joined.servers.servers, "updated the server list");
+        let text = serde_json::to_string_pretty(&joined)?;
+        let written = directory.write("node.json", &text);
+        written.map_err(std::io::Error::other)
+    };
+    AbortOnDropHandle::new(tokio::spawn(persist_servers(known, save)))
 }
 
 /// Of the node that keeps its state there, if one does.
@@ -310,12 +335,14 @@ async fn join(
         }
         pause = (pause * 2).min(RETRY_PAUSE_MAX);
     };
-    let mut all = servers.to_vec();
-    for server in reply.servers {
-        if !all.contains(&server.api_address) {
-            all.push(server.api_address);
-        }
-    }
+    let members = reply.servers.into_iter().map(|server| server.api_address);
+    let mut known = KnownServers::configured(servers);
+    known.add_members(&members.collect::<Vec<_>>());
+    let mut all = SavedServers {
+        servers: servers.to_vec(),
+        members: Vec::new(),
+    };
+    all.update(&known);
     directory.write("tls/ca.pem", &reply.ca_pem)?;
     directory.write_credential(
         "node",
@@ -377,5 +404,6 @@ mod tests {
             "cluster_domain": "cluster.local", "cluster_dns": "169.254.20.10"}"#;
         let joined: Joined = serde_json::from_str(written).unwrap();
         assert_eq!(joined.second, None);
+        assert_eq!(joined.servers.known().others, ["10.0.0.1:6443"]);
     }
 }

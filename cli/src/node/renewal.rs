@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use trireme_client::{client_config, tcp_dialer};
+use trireme_client::{KnownServers, client_config, tcp_dialer};
 use trireme_identity::{Credential, Live, Proof, Span, Trust};
 use trireme_server::Directory;
 
@@ -16,7 +17,8 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 
 pub struct Renewal {
     directory: Directory,
-    servers: Vec<String>,
+    configured: Vec<String>,
+    known: watch::Receiver<KnownServers>,
     identity: Arc<Live>,
     trust: Arc<Trust>,
 }
@@ -34,13 +36,22 @@ fn authority(directory: &Directory) -> Result<String> {
 }
 
 impl Renewal {
-    pub fn open(directory: &Directory, servers: &[String]) -> Result<Renewal> {
+    pub fn open(
+        directory: &Directory,
+        configured: &[String],
+        known: watch::Receiver<KnownServers>,
+    ) -> Result<Renewal> {
         Ok(Renewal {
             identity: Live::new(&read(directory)?)?,
             directory: directory.clone(),
-            servers: servers.to_vec(),
+            configured: configured.to_vec(),
+            known,
             trust: Trust::of(&authority(directory)?)?,
         })
+    }
+
+    fn servers(&self) -> Vec<String> {
+        self.known.borrow().candidates(&self.configured)
     }
 
     pub fn trust(&self) -> Arc<Trust> {
@@ -98,7 +109,7 @@ impl Renewal {
     async fn next_authority(&self) -> Result<Option<String>> {
         let known = authority(&self.directory)?;
         let tls = client_config(&known, None)?;
-        let ca_pem = trireme_client::authority(self.servers.clone(), tls, tcp_dialer()).await?;
+        let ca_pem = trireme_client::authority(self.servers(), tls, tcp_dialer()).await?;
         if ca_pem == known {
             return Ok(None);
         }
@@ -112,7 +123,7 @@ impl Renewal {
         // The certificate may have ended: the proof says who asks.
         let known = authority(&self.directory)?;
         let tls = client_config(next.unwrap_or(&known), None)?;
-        let servers = self.servers.clone();
+        let servers = self.servers();
         let certificate_pem = trireme_client::renew(servers, tls, &proof, tcp_dialer()).await?;
         let credential = Credential {
             certificate_pem,
