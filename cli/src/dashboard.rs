@@ -45,7 +45,8 @@ pub struct Options {
 
 struct Relay {
     secret: String,
-    servers: Vec<String>,
+    /// Tracks the members.
+    client: trireme_client::Client,
     /// The one that answered last.
     preferred: AtomicUsize,
     connection: Connection,
@@ -55,22 +56,15 @@ pub async fn run(options: Options) -> Result<()> {
     let connection = options.place.connect()?;
     // A failing exec plugin is reported now, not in the browser.
     connection.access.credentials().headers().await?;
-    let mut servers = connection.config.servers.clone();
-    // Who may know the other servers goes on by them.
-    match connection.client()?.cluster_status().await {
-        Ok(status) => {
-            for other in status.servers.into_iter().filter_map(|it| it.server) {
-                if !servers.contains(&other.api_address) {
-                    servers.push(other.api_address);
-                }
-            }
-        }
+    let client = connection.client()?;
+    match client.cluster_status().await {
         Err(error) if error.is_transient() => return Err(error.into()),
-        Err(error) => tracing::debug!(%error, "asking for the other servers"),
+        // Any other response shows that a server is reachable.
+        _ => {}
     }
     let relay = Arc::new(Relay {
         secret: format!("{:032x}", rand::random::<u128>()),
-        servers,
+        client,
         preferred: AtomicUsize::new(0),
         connection,
     });
@@ -189,9 +183,11 @@ impl Relay {
     async fn any_server(&self) -> Result<SendRequest<Incoming>> {
         let first = self.preferred.load(Ordering::Relaxed);
         let mut failures = Vec::new();
-        for step in 0..self.servers.len() {
-            let index = (first + step) % self.servers.len();
-            let address = &self.servers[index];
+        let known = self.client.known_servers().borrow().clone();
+        let servers = known.candidates(self.client.servers());
+        for step in 0..servers.len() {
+            let index = (first + step) % servers.len();
+            let address = &servers[index];
             match tokio::time::timeout(CONNECT_TIMEOUT, self.connect(address)).await {
                 Ok(Ok(sender)) => {
                     self.preferred.store(index, Ordering::Relaxed);

@@ -26,8 +26,8 @@ impl Client {
 }
 
 /// A client's credentials. It is empty for a client that authenticates with TLS alone.
-#[derive(Default)]
-pub(crate) struct Authentication(OnceLock<Arc<Credentials>>);
+#[derive(Clone, Default)]
+pub(crate) struct Authentication(Arc<OnceLock<Arc<Credentials>>>);
 
 /// The headers of one call.
 pub(crate) struct Headers(Option<Arc<HeaderMap>>);

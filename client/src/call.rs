@@ -99,7 +99,10 @@ impl Servers {
     /// Starts member tracking, unless it is running or disabled.
     pub(crate) fn start_tracking(&self) {
         if let Some(tracking) = &self.tracking {
-            let start = || tokio::spawn(members::track(self.pool.clone(), tracking.clone()));
+            let start = || {
+                let (pool, authentication) = (self.pool.clone(), self.authentication.clone());
+                tokio::spawn(members::track(pool, tracking.clone(), authentication))
+            };
             self.tracker.get_or_init(start);
         }
     }

@@ -19,6 +19,7 @@ use tonic::{Code, Streaming};
 use trireme_files::{KnownServers, ServersFile};
 use trireme_model::kinds;
 
+use crate::authentication::{Authentication, Channel};
 use crate::call::Servers;
 use crate::client::{Client, ClientConfig, resource};
 use crate::error::Error;
@@ -149,7 +150,7 @@ pub fn persist_servers(
 }
 
 /// Tracks members until the future is dropped.
-pub(crate) async fn track(pool: Arc<Pool>, tracking: Tracking) {
+pub(crate) async fn track(pool: Arc<Pool>, tracking: Tracking, authentication: Authentication) {
     let known = pool.known.subscribe();
     let persisting = async {
         let Some(file) = tracking.file else { return };
@@ -165,7 +166,13 @@ pub(crate) async fn track(pool: Arc<Pool>, tracking: Tracking) {
             let order = pool.search_order().into_iter().zip(0..);
             let probes = order.map(|(address, rank)| {
                 let delay = SEARCH_STAGGER * rank;
-                Box::pin(until_quorum(&pool, address, delay, tracking.poll_legacy))
+                Box::pin(until_quorum(
+                    &pool,
+                    address,
+                    delay,
+                    tracking.poll_legacy,
+                    &authentication,
+                ))
             });
             let (found, ..) = select_all(probes).await;
             follow(&pool, found).await;
@@ -185,6 +192,7 @@ async fn until_quorum(
     address: String,
     delay: Duration,
     poll_legacy: bool,
+    authentication: &Authentication,
 ) -> (Probe, Members) {
     tokio::time::sleep(delay).await;
     let is_member = pool.known.borrow().members.contains(&address);
@@ -194,7 +202,7 @@ async fn until_quorum(
         let Ok(current) = connection else {
             return std::future::pending().await;
         };
-        let mut probe = Probe::new(current.clone(), poll_legacy);
+        let mut probe = Probe::new(current.clone(), poll_legacy, authentication.clone());
         let redial = loop {
             match probe.next().await {
                 Report::Quorum(members) => return (probe, members),
@@ -268,15 +276,21 @@ enum Report {
 struct Probe {
     connection: Arc<Connection>,
     poll_legacy: bool,
+    authentication: Authentication,
     stream: Option<Streaming<v1::MemberList>>,
     requested: bool,
 }
 
 impl Probe {
-    fn new(connection: Arc<Connection>, poll_legacy: bool) -> Probe {
+    fn new(
+        connection: Arc<Connection>,
+        poll_legacy: bool,
+        authentication: Authentication,
+    ) -> Probe {
         Probe {
             connection,
             poll_legacy,
+            authentication,
             stream: None,
             requested: false,
         }
@@ -297,7 +311,10 @@ impl Probe {
                 if std::mem::replace(&mut self.requested, true) {
                     tokio::time::sleep(LEGACY_POLL_INTERVAL).await;
                 }
-                let channel = self.connection.channel.clone();
+                let Ok(headers) = self.authentication.headers().await else {
+                    return Report::Unsupported;
+                };
+                let channel = headers.attach(self.connection.channel.clone());
                 let mut client = MembersClient::new(channel.clone());
                 let opened = client.watch(v1::WatchMembersRequest {}).await;
                 match opened.map_err(|status| status.code()) {
@@ -320,7 +337,7 @@ impl Probe {
 }
 
 /// Reads the `kubernetes` Endpoints. The read is linearizable, so its success also shows that the server has quorum.
-async fn read_endpoints(channel: tonic::transport::Channel) -> Report {
+async fn read_endpoints(channel: Channel) -> Report {
     let request = v1::GetRequest {
         resource: resource(kinds::ENDPOINTS, ""),
         namespace: "default".to_owned(),

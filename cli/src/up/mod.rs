@@ -239,6 +239,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
             kubeconfig::address(state.api_port),
             "--servers".to_owned(),
             servers.join(","),
+            "--state-file=none".to_owned(),
         ];
         let log = data.join("logs/balance.log");
         state.balancer = Some(process::start(&arguments, None, &log)?);
