@@ -15,6 +15,7 @@ use tokio::runtime::{Builder, LocalOptions};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trireme_files::ServersFile;
 use trireme_proxy_decide::config::Snapshot;
 use trireme_xds::node::NodeMetadata;
 use trireme_xds::pb::envoy::config::core::v3::node::UserAgentVersionType;
@@ -43,6 +44,8 @@ options:
   --metrics ADDRESS     /stats/prometheus (default 0.0.0.0:15090)
   --agent ADDRESS       both, and POST /quitquitquit from this machine (default 0.0.0.0:15020; static: none)
   --discovery A,B       servers of the control plane as host:port (default DISCOVERY_ADDRESS)
+  --state-file FILE     keeps the cluster's current servers across restarts (default: a file in
+                        ~/.local/state/trireme, or `none` in a pod)
   --authorities FILE    who signs their certificates (default /var/run/secrets/istio/root-cert.pem;
                         `none` speaks in the clear)
   --token FILE          our token (default /var/run/secrets/tokens/istio-token)
@@ -81,6 +84,7 @@ struct Options {
     metrics: Option<SocketAddr>,
     agent: Option<SocketAddr>,
     discovery: Option<String>,
+    state_file: Option<PathBuf>,
     authorities: Option<PathBuf>,
     token: Option<PathBuf>,
     workload_api: PathBuf,
@@ -123,6 +127,7 @@ fn options(args: impl IntoIterator<Item = String>) -> anyhow::Result<Options> {
         status: Some(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 15021))),
         metrics: Some(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 15090))),
         discovery: variable("DISCOVERY_ADDRESS"),
+        state_file: None,
         authorities: Some("/var/run/secrets/istio/root-cert.pem".into()),
         token: Some("/var/run/secrets/tokens/istio-token".into()),
         workload_api: workload_api::SOCKET.into(),
@@ -151,6 +156,7 @@ fn options(args: impl IntoIterator<Item = String>) -> anyhow::Result<Options> {
             "--metrics" => found.metrics = address(&value)?,
             "--agent" => found.agent = address(&value)?,
             "--discovery" => found.discovery = Some(value),
+            "--state-file" => found.state_file = Some(value.into()),
             "--authorities" => {
                 found.authorities =
                     Some(value.into()).filter(|file: &PathBuf| file.as_os_str() != "none")
@@ -432,12 +438,18 @@ async fn serve(options: Options) -> anyhow::Result<()> {
     tokio::task::spawn_local(follow_clock(shared.clone()));
     if let (Some(node), Some(discovery)) = (node, &options.discovery) {
         show_identity(&shared, &options.workload_api);
-        let servers = discovery
+        let servers: Vec<String> = discovery
             .split(',')
             .map(str::trim)
             .filter(|one| !one.is_empty())
             .map(str::to_owned)
             .collect();
+        let state_file = match options.state_file.clone() {
+            Some(file) => Some(file).filter(|file| file.as_os_str() != "none"),
+            // A pod starts from the `kubernetes` Service, which is always current.
+            None if variable("KUBERNETES_SERVICE_HOST").is_some() => None,
+            None => Some(ServersFile::default_path("proxy", &servers)),
+        };
         let options = xds::Options {
             servers,
             authorities: options.authorities.clone(),
@@ -445,7 +457,8 @@ async fn serve(options: Options) -> anyhow::Result<()> {
             token: options.token.clone(),
             node,
         };
-        tokio::task::spawn_local(xds::run(shared.clone(), net.clone(), options));
+        let client = xds::run_tracking_members(shared.clone(), net.clone(), options, state_file);
+        tokio::task::spawn_local(client);
     } else if matches!(options.role, Role::Member(_)) {
         bail!("no control plane: set DISCOVERY_ADDRESS or --discovery");
     }

@@ -4,6 +4,7 @@
 mod assemble;
 mod client;
 pub(crate) mod grpc;
+mod servers;
 
 pub use assemble::Known;
-pub use client::{Options, run};
+pub use client::{Options, run, run_tracking_members};

@@ -132,7 +132,7 @@ impl Seat {
             token: Some("/token".into()),
             node: identity.node,
         };
-        tokio::task::spawn_local(xds::run(shared, net, options));
+        tokio::task::spawn_local(xds::run_tracking_members(shared, net, options, None));
         let end = async {
             self.stop.run_until_cancelled(self.report(&worker)).await;
             self.stop.cancelled().await;

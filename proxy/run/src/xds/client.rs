@@ -13,6 +13,7 @@ use std::time::Duration;
 use prost::Message as _;
 use thiserror::Error;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use trireme_proxy_decide::config::{SecretSource, UpstreamTls, ValidationContext};
 use trireme_proxy_decide::planted::{self, Bug};
 use trireme_xds::parse::{Parsed, SecretContent};
@@ -24,6 +25,7 @@ use trireme_xds::{Kind, node, parse, pb};
 
 use super::assemble::Known;
 use super::grpc::{self, Requests, Responses, StreamError};
+use super::servers::{PROBE_TIMEOUT, Servers, Target};
 use crate::h2;
 use crate::identity::{self, Key};
 use crate::net::Net;
@@ -71,7 +73,7 @@ pub struct Options {
 
 /// Why a server could not be used.
 #[derive(Debug, Error)]
-enum ConnectError {
+pub(super) enum ConnectError {
     #[error("{0:?} is not host:port")]
     Address(String),
     #[error("resolving: {0}")]
@@ -91,7 +93,8 @@ enum ConnectError {
 struct Client {
     shared: Arc<Shared>,
     net: Rc<dyn Net>,
-    options: Options,
+    options: Rc<Options>,
+    servers: Rc<Servers>,
     known: Known,
     versions: BTreeMap<(Kind, Arc<str>), String>,
     subscribed: BTreeMap<Kind, BTreeSet<Arc<str>>>,
@@ -103,15 +106,39 @@ struct Client {
     renewal: Option<Instant>,
     /// Another was asked for, and `renewal` is when it is waited for no longer.
     renewing: bool,
-    last: usize,
 }
 
-/// Follows the configuration for ever.
+/// Watches the configuration indefinitely, on the configured servers only.
 pub async fn run(shared: Arc<Shared>, net: Rc<dyn Net>, options: Options) {
+    let options = Rc::new(options);
+    let servers = Servers::new(net.clone(), options.clone(), None, None);
+    run_on(shared, net, options, Rc::new(servers)).await;
+}
+
+/// Like [`run`], and also tracks the cluster's members and leaves a server that loses quorum. `state_file` keeps the member
+/// list across restarts.
+pub async fn run_tracking_members(
+    shared: Arc<Shared>,
+    net: Rc<dyn Net>,
+    options: Options,
+    state_file: Option<PathBuf>,
+) {
+    let (options, seed) = (Rc::new(options), shared.draw().to_le_bytes()[0]);
+    let servers = Servers::new(net.clone(), options.clone(), Some(seed), state_file);
+    run_on(shared, net, options, Rc::new(servers)).await;
+}
+
+async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, servers: Rc<Servers>) {
+    let Some(mut server) = servers.first() else {
+        tracing::error!("no control plane address is configured");
+        return;
+    };
+    let mut connection = None;
     let mut client = Client {
         shared,
         net,
         options,
+        servers: servers.clone(),
         known: Known::default(),
         versions: BTreeMap::new(),
         subscribed: BTreeMap::new(),
@@ -119,30 +146,38 @@ pub async fn run(shared: Arc<Shared>, net: Rc<dyn Net>, options: Options) {
         listed: false,
         renewal: None,
         renewing: false,
-        last: 0,
     };
     let mut pause = MIN_PAUSE;
     let mut failures = 0;
     loop {
         let begin = Instant::now();
-        let server = client.options.servers[client.last % client.options.servers.len()].clone();
-        let error = match client.follow(&server).await {
-            Ok(()) => {
+        let error = match client.follow(&server, connection.take()).await {
+            Ok(target) => {
+                if let Some(Target { address, sender }) = target {
+                    tracing::info!(
+                        from = server,
+                        to = address,
+                        "leaving a server without quorum"
+                    );
+                    (server, connection) = (address, Some(sender));
+                }
                 (pause, failures) = (MIN_PAUSE, 0);
                 continue;
             }
             Err(error) => error,
         };
         client.shared.xds_disconnected(&server, &error.to_string());
-        client.last = (client.last + 1) % client.options.servers.len();
-        if begin.elapsed() >= HEALTHY {
+        let healthy = begin.elapsed() >= HEALTHY;
+        if healthy {
             pause = MIN_PAUSE;
             failures = 0;
         }
         failures += 1;
+        let next = servers.next(&server, healthy);
+        let server = std::mem::replace(&mut server, next);
         tracing::debug!(%server, %error, "configuration stream");
-        if failures >= client.options.servers.len() {
-            if failures == client.options.servers.len() {
+        if failures >= servers.count() {
+            if failures == servers.count() {
                 tracing::warn!(%server, %error, "no server gives configuration; going on with the last one");
             }
             let jitter = client.shared.draw() % 1000;
@@ -184,69 +219,68 @@ fn split(server: &str) -> Option<(&str, u16)> {
     Some((host, port.parse().ok()?))
 }
 
-impl Client {
-    async fn dial(&self, server: &str) -> Result<h2::Sender, ConnectError> {
-        let (host, port) = split(server).ok_or_else(|| ConnectError::Address(server.to_owned()))?;
-        let address = match host.parse::<IpAddr>() {
-            Ok(address) => address,
-            Err(_) => {
-                let resolved = self
-                    .net
-                    .resolve(host)
-                    .await
-                    .map_err(ConnectError::Resolve)?;
-                let none = || ConnectError::Resolve(std::io::ErrorKind::NotFound.into());
-                resolved.addresses.first().copied().ok_or_else(none)?
-            }
-        };
-        let tls = match &self.options.authorities {
-            None => None,
-            Some(file) => {
-                let name = self.options.server_name.as_deref().unwrap_or(host);
-                let sni: Option<Arc<str>> =
-                    name.parse::<IpAddr>().is_err().then(|| Arc::from(name));
-                let session = UpstreamTls {
-                    sni: sni.clone(),
-                    auto_sni: false,
-                    auto_san_validation: true,
-                    certificate: None,
-                    validation: Some(ValidationContext {
-                        trusted_ca: Some(SecretSource::File(Arc::from(file.to_string_lossy()))),
-                        ..ValidationContext::default()
-                    }),
-                    alpn: vec![Arc::from("h2")],
-                    min_version: None,
-                    max_version: None,
-                };
-                let config = tls::client(&session, &tls::Secrets::new(), &[], false)?;
-                let address = name.parse::<IpAddr>().unwrap_or(address);
-                Some((
-                    tokio_rustls::TlsConnector::from(config),
-                    tls::server_name(sni.as_deref(), address)?,
-                ))
-            }
-        };
-        let dialer = Dialer {
-            net: self.net.clone(),
-            address: SocketAddr::new(address, port),
-            source: None,
-            tls,
-            identity: None,
-            timeout: CONNECT_TIMEOUT,
-            keepalive: None,
-            announcement: None,
-        };
-        let (stream, _) = dialer.dial().await?;
-        let http2 = trireme_proxy_decide::config::Http2Options {
-            keepalive_interval: Some(KEEPALIVE),
-            keepalive_timeout: Some(KEEPALIVE),
-            ..trireme_proxy_decide::config::Http2Options::default()
-        };
-        let (sender, connection) = h2::connect(stream, &http2);
-        tokio::task::spawn_local(connection);
-        Ok(sender)
-    }
+pub(super) async fn dial(
+    net: &Rc<dyn Net>,
+    options: &Options,
+    server: &str,
+) -> Result<h2::Sender, ConnectError> {
+    let (host, port) = split(server).ok_or_else(|| ConnectError::Address(server.to_owned()))?;
+    let address = match host.parse::<IpAddr>() {
+        Ok(address) => address,
+        Err(_) => {
+            let resolved = net.resolve(host).await.map_err(ConnectError::Resolve)?;
+            let none = || ConnectError::Resolve(std::io::ErrorKind::NotFound.into());
+            resolved.addresses.first().copied().ok_or_else(none)?
+        }
+    };
+    let tls = match &options.authorities {
+        None => None,
+        Some(file) => {
+            let name = options.server_name.as_deref().unwrap_or(host);
+            let sni: Option<Arc<str>> = name.parse::<IpAddr>().is_err().then(|| Arc::from(name));
+            let session = UpstreamTls {
+                sni: sni.clone(),
+                auto_sni: false,
+                auto_san_validation: true,
+                certificate: None,
+                validation: Some(ValidationContext {
+                    trusted_ca: Some(SecretSource::File(Arc::from(file.to_string_lossy()))),
+                    ..ValidationContext::default()
+                }),
+                alpn: vec![Arc::from("h2")],
+                min_version: None,
+                max_version: None,
+            };
+            let config = tls::client(&session, &tls::Secrets::new(), &[], false)?;
+            let address = name.parse::<IpAddr>().unwrap_or(address);
+            Some((
+                tokio_rustls::TlsConnector::from(config),
+                tls::server_name(sni.as_deref(), address)?,
+            ))
+        }
+    };
+    let dialer = Dialer {
+        net: net.clone(),
+        address: SocketAddr::new(address, port),
+        source: None,
+        tls,
+        identity: None,
+        timeout: CONNECT_TIMEOUT,
+        keepalive: None,
+        announcement: None,
+    };
+    let (stream, _) = dialer.dial().await?;
+    let http2 = trireme_proxy_decide::config::Http2Options {
+        keepalive_interval: Some(KEEPALIVE),
+        keepalive_timeout: Some(KEEPALIVE),
+        ..trireme_proxy_decide::config::Http2Options::default()
+    };
+    let (sender, connection) = h2::connect(stream, &http2);
+    tokio::task::spawn_local(connection);
+    Ok(sender)
+}
 
+impl Client {
     /// Makes a key, and has a request ask for its certificate.
     fn new_key(&self, request: &mut DeltaDiscoveryRequest) -> Result<Key, ConnectError> {
         let key = Key::generate()?;
@@ -255,8 +289,13 @@ impl Client {
         Ok(key)
     }
 
-    /// Ends well when another certificate needs another stream.
-    async fn follow(&mut self, server: &str) -> Result<(), ConnectError> {
+    /// Runs one stream, on `connection` if one is open already. Returns the server to move to if this one has lost quorum, and
+    /// `None` if a certificate renewal needs a new stream.
+    async fn follow(
+        &mut self,
+        server: &str,
+        connection: Option<h2::Sender>,
+    ) -> Result<Option<Target>, ConnectError> {
         let token = match &self.options.token {
             None => None,
             Some(file) => {
@@ -268,7 +307,20 @@ impl Client {
                 )
             }
         };
-        let sender = self.dial(server).await?;
+        let sender = match connection {
+            Some(sender) => sender,
+            None => dial(&self.net, &self.options, server).await?,
+        };
+        let (servers, usable) = (self.servers.clone(), CancellationToken::new());
+        let mut better = Box::pin(servers.until_better(server, &sender, &usable));
+        if self.listed {
+            // An isolated server would replace the current configuration with an older one.
+            tokio::select! {
+                biased;
+                target = &mut better => return Ok(Some(target)),
+                _ = tokio::time::timeout(PROBE_TIMEOUT, usable.cancelled()) => {}
+            }
+        }
         self.subscribed.clear();
         let mut first = self.subscription(Kind::Cluster, &BTreeSet::new());
         let key = self.new_key(&mut first)?;
@@ -287,7 +339,8 @@ impl Client {
         let (shared, node) = (self.shared.clone(), self.options.node.clone());
         tokio::select! {
             biased;
-            ended = self.take_all(&requests, responses, key) => ended,
+            ended = self.take_all(&requests, responses, key) => ended.map(|()| None),
+            target = better => Ok(Some(target)),
             never = reporting::serve(&shared, &sender, https, server, token, node) => match never {},
         }
     }

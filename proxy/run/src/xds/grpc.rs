@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, TE};
 use http::uri::PathAndQuery;
-use http::{HeaderValue, Method};
+use http::{HeaderName, HeaderValue, Method};
 use http_body::{Body as _, Frame};
 use prost::Message;
 use thiserror::Error;
@@ -22,6 +22,8 @@ use crate::h2;
 const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 /// Messages that wait to be sent: one acknowledgement a kind, and subscriptions.
 const MAX_OUTGOING: usize = 64;
+/// Asks a server that loses quorum to keep the stream open: the proxy leaves by itself if another server has quorum.
+const CLIENT_FAILOVER: HeaderName = HeaderName::from_static("trireme-client-failover");
 /// What a gRPC message has before it.
 pub const PREFIX_BYTES: usize = 5;
 
@@ -186,10 +188,42 @@ pub async fn open(
     let (give, take) = mpsc::channel(MAX_OUTGOING);
     let requests = Requests(give);
     requests.send(first).await?;
+    let responses = start(sender, https, authority, path, token, take).await?;
+    Ok((requests, responses))
+}
+
+/// Opens an anonymous server-streaming call: one request, then any number of responses.
+///
+/// # Errors
+/// If the server does not accept the call.
+pub async fn subscribe(
+    sender: &h2::Sender,
+    https: bool,
+    authority: &str,
+    path: &str,
+    request: &impl Message,
+) -> Result<Responses, StreamError> {
+    let (give, take) = mpsc::channel(1);
+    // The server responds only after the request body has ended, which dropping the sender does.
+    let requests = Requests(give);
+    requests.send(request).await?;
+    drop(requests);
+    start(sender, https, authority, path, None, take).await
+}
+
+async fn start(
+    sender: &h2::Sender,
+    https: bool,
+    authority: &str,
+    path: &str,
+    token: Option<&str>,
+    take: mpsc::Receiver<Bytes>,
+) -> Result<Responses, StreamError> {
     let http = |what: &str| StreamError::Http(what.to_owned());
     let mut headers = Headers::new();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(TE, HeaderValue::from_static("trailers"));
+    headers.insert(CLIENT_FAILOVER, HeaderValue::from_static("true"));
     if let Some(token) = token {
         let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
             .map_err(|_| StreamError::Message("the token is not text".into()))?;
@@ -215,11 +249,8 @@ pub async fn open(
     if let Some(error) = status(&response.headers) {
         return Err(error);
     }
-    Ok((
-        requests,
-        Responses {
-            body: response.body,
-            buffer: BytesMut::new(),
-        },
-    ))
+    Ok(Responses {
+        body: response.body,
+        buffer: BytesMut::new(),
+    })
 }

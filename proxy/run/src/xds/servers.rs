@@ -1,0 +1,250 @@
+//! Server selection for the xDS client: member tracking, and failover from a server that has lost quorum.
+//!
+//! The proxy leaves such a server only for one that has quorum. While the whole cluster has none, the stream stays open and
+//! certificates are still renewed.
+
+use std::cell::{Cell, RefCell};
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+use trireme_files::{KnownServers, ServersFile};
+
+use super::client::{Options, dial};
+use super::grpc::{self, Responses, StreamError};
+use crate::h2;
+use crate::net::Net;
+
+const MEMBERS_PATH: &str = "/trireme.v1.Members/Watch";
+/// Limit for connecting to a server and receiving its first report. A server takes up to 2 s to find that it has no quorum.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Backoff between searches for a server with quorum. Every proxy searches while the cluster has none, so the maximum bounds
+/// the TLS handshakes on the surviving servers.
+const MIN_SEARCH_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(16);
+
+/// `trireme.v1.MemberList`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct MemberList {
+    #[prost(bool, tag = "1")]
+    has_quorum: bool,
+    #[prost(string, repeated, tag = "2")]
+    addresses: Vec<String>,
+}
+
+/// An open connection to a server that has quorum.
+pub(super) struct Target {
+    pub address: String,
+    pub sender: h2::Sender,
+}
+
+/// The addresses of the control plane, and the order in which they are tried.
+struct Rotation {
+    configured: Vec<String>,
+    known: KnownServers,
+    /// Counts the attempts at load balancers, and at the other addresses.
+    attempts: [usize; 2],
+}
+
+impl Rotation {
+    fn candidates(&self) -> Vec<String> {
+        self.known.candidates(&self.configured)
+    }
+
+    /// Returns the address to try after `failed`. A load balancer or Service spreads proxies over the servers and may be the
+    /// only reachable address, so it follows every stream that was `healthy` and every attempt at a member.
+    fn next(&mut self, failed: &str, healthy: bool) -> String {
+        let all = self.candidates();
+        let (others, rest): (Vec<_>, Vec<_>) =
+            all.iter().partition(|it| self.known.others.contains(it));
+        if others.is_empty() || rest.is_empty() {
+            let position = all.iter().position(|it| it == failed);
+            return all[position.map_or(0, |index| (index + 1) % all.len())].clone();
+        }
+        let (list, attempts) = match healthy || !others.iter().any(|it| *it == failed) {
+            true => (others, &mut self.attempts[0]),
+            false => (rest, &mut self.attempts[1]),
+        };
+        *attempts += 1;
+        list[*attempts % list.len()].clone()
+    }
+}
+
+pub(super) struct Servers {
+    net: Rc<dyn Net>,
+    options: Rc<Options>,
+    rotation: RefCell<Rotation>,
+    /// `None` if members are not tracked. Otherwise a random number that spreads proxies over members and over time.
+    seed: Option<u8>,
+    file: Option<ServersFile>,
+    unsaved: Cell<bool>,
+}
+
+impl Servers {
+    pub fn new(
+        net: Rc<dyn Net>,
+        options: Rc<Options>,
+        seed: Option<u8>,
+        state_file: Option<PathBuf>,
+    ) -> Servers {
+        let configured = options.servers.clone();
+        let file = state_file.map(|path| ServersFile::new(path, &configured));
+        let saved = file.as_ref().and_then(|file| {
+            file.load().unwrap_or_else(|error| {
+                let path = file.path().display();
+                tracing::warn!(%path, %error, "failed to read the server list; using the configured addresses");
+                None
+            })
+        });
+        let rotation = Rotation {
+            known: saved.unwrap_or_else(|| KnownServers::configured(&configured)),
+            configured,
+            attempts: [0, seed.unwrap_or(0).into()],
+        };
+        Servers {
+            net,
+            options,
+            rotation: RefCell::new(rotation),
+            seed,
+            file,
+            unsaved: Cell::new(false),
+        }
+    }
+
+    pub fn first(&self) -> Option<String> {
+        let rotation = self.rotation.borrow();
+        rotation.known.first(&rotation.configured).cloned()
+    }
+
+    pub fn next(&self, failed: &str, healthy: bool) -> String {
+        self.rotation.borrow_mut().next(failed, healthy)
+    }
+
+    pub fn count(&self) -> usize {
+        self.rotation.borrow().candidates().len()
+    }
+
+    async fn reports(&self, server: &str, sender: &h2::Sender) -> Result<Responses, StreamError> {
+        let https = self.options.authorities.is_some();
+        grpc::subscribe(sender, https, server, MEMBERS_PATH, &()).await
+    }
+
+    /// Tracks the members through `server`, and completes when it lacks quorum and another server has it. `usable` is
+    /// cancelled once the server reports quorum or turns out to send no reports, as servers before version 0.2.0 do.
+    pub async fn until_better(
+        &self,
+        server: &str,
+        sender: &h2::Sender,
+        usable: &CancellationToken,
+    ) -> Target {
+        if let Some(seed) = self.seed
+            && let Ok(mut reports) = self.reports(server, sender).await
+        {
+            let mut has_quorum = true;
+            loop {
+                let report = tokio::select! {
+                    biased;
+                    report = reports.next::<MemberList>() => report,
+                    target = self.search(server, seed), if !has_quorum => return target,
+                };
+                let Ok(list) = report else { break };
+                has_quorum = list.has_quorum;
+                if has_quorum {
+                    usable.cancel();
+                    self.record(&list.addresses, server).await;
+                }
+            }
+        }
+        usable.cancel();
+        std::future::pending().await
+    }
+
+    async fn record(&self, members: &[String], source: &str) {
+        let (changed, known) = {
+            let known = &mut self.rotation.borrow_mut().known;
+            (known.replace_members(members, source), known.clone())
+        };
+        let due = changed || self.unsaved.get();
+        let Some(file) = self.file.as_ref().filter(|_| due) else {
+            return;
+        };
+        self.unsaved.set(true);
+        let owned = file.clone();
+        let saved = tokio::task::spawn_blocking(move || owned.save(&known)).await;
+        match saved.map_err(std::io::Error::other).flatten() {
+            Ok(()) => self.unsaved.set(false),
+            Err(error) => {
+                let path = file.path().display();
+                tracing::warn!(%path, %error, "failed to save the server list");
+            }
+        }
+    }
+
+    /// Probes one address at a time until a server reports quorum, so that a proxy holds at most one extra connection.
+    async fn search(&self, current: &str, seed: u8) -> Target {
+        let mut order = self.rotation.borrow().candidates();
+        let known = self.rotation.borrow().known.clone();
+        let start = usize::from(seed) % order.len();
+        order.rotate_left(start);
+        // A new connection to a load balancer may reach another server.
+        order.retain(|it| it != current || known.others.contains(it));
+        order.sort_by_key(|it| (!known.others.contains(it), !known.members.contains(it)));
+        let mut backoff = MIN_SEARCH_BACKOFF;
+        loop {
+            for address in &order {
+                let probing = tokio::time::timeout(PROBE_TIMEOUT, self.probe(address));
+                if let Ok(Some(sender)) = probing.await {
+                    let address = address.clone();
+                    return Target { address, sender };
+                }
+            }
+            tokio::time::sleep(backoff + backoff * u32::from(seed) / 256).await;
+            backoff = (backoff * 2).min(MAX_SEARCH_BACKOFF);
+        }
+    }
+
+    /// Returns a new connection to `address` if its server has quorum.
+    async fn probe(&self, address: &str) -> Option<h2::Sender> {
+        let sender = dial(&self.net, &self.options, address).await.ok()?;
+        let mut reports = self.reports(address, &sender).await.ok()?;
+        let list: MemberList = reports.next().await.ok()?;
+        list.has_quorum.then_some(sender)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rotation(configured: &str, members: &[&str]) -> Rotation {
+        let configured = vec![configured.to_owned()];
+        let members: Vec<String> = members.iter().map(|it| (*it).to_owned()).collect();
+        let mut known = KnownServers::configured(&configured);
+        known.replace_members(&members, &configured[0]);
+        Rotation {
+            configured,
+            known,
+            attempts: [0, 0],
+        }
+    }
+
+    #[test]
+    fn a_proxy_that_was_given_one_member_rotates_through_all() {
+        let mut rotation = rotation("a:1", &["a:1", "b:1", "c:1"]);
+        let next = ["a:1", "b:1", "c:1"].map(|failed| rotation.next(failed, false));
+        assert_eq!(next, ["b:1", "c:1", "a:1"]);
+    }
+
+    #[test]
+    fn a_load_balancer_is_preferred_and_alternates_with_members() {
+        let mut rotation = rotation("lb:1", &["a:1", "b:1"]);
+        assert_eq!(rotation.next("lb:1", true), "lb:1");
+        let mut address = "lb:1".to_owned();
+        let attempts = [(); 4].map(|()| {
+            address = rotation.next(&address, false);
+            address.clone()
+        });
+        assert_eq!(attempts, ["b:1", "lb:1", "a:1", "lb:1"]);
+    }
+}
