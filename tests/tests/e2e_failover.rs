@@ -1,0 +1,337 @@
+//! A node, a proxy outside the cluster, the Rust client and `trireme balance` while servers are isolated and replaced.
+
+use std::fs::File;
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use e2e::cluster::trireme;
+use e2e::servers::Servers;
+use e2e::{Cluster, Kubectl, eventually};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+use trireme_client::{Client, ClientConfig, v1};
+use trireme_model::kinds::{LEASE, NODE, POD};
+
+/// A node that is silent for 10 s is tainted, and an isolated server ends its watches no sooner. Failover takes about 4 s.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(9);
+/// For steps without a deadline of their own, on a loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const NODE_NAME: &str = "node-1";
+const PROXY_NAME: &str = "outside";
+
+#[test]
+fn clients_leave_isolated_servers_and_survive_the_replacement_of_all() -> Result<()> {
+    let cluster = Cluster::up(&["--servers", "3", "--nodes", "1", "--no-sample"])?;
+    let scenario = || {
+        let fixture = Fixture::new(&cluster)?;
+        fixture.isolate_and_heal("leader", 0)?;
+        fixture.isolate_and_heal("follower", 1)?;
+        fixture.replace_all_servers()
+    };
+    scenario().with_context(|| cluster.logs())?;
+    cluster.down()
+}
+
+/// A process that is killed when this is dropped.
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+struct Fixture<'a> {
+    cluster: &'a Cluster,
+    kubectl: Kubectl,
+    servers: Servers,
+    tls: rustls::ClientConfig,
+    runtime: Runtime,
+}
+
+impl<'a> Fixture<'a> {
+    fn new(cluster: &'a Cluster) -> Result<Self> {
+        let read = |name| std::fs::read_to_string(cluster.data().join("server-1/tls").join(name));
+        let (certificate, key) = (read("admin.pem")?, read("admin-key.pem")?);
+        let kubectl = cluster.kubectl("1.37")?;
+        let (token, _) = eventually("a token for the proxy", TIMEOUT, || {
+            kubectl.ok(&["create", "token", "default"])
+        })?;
+        std::fs::write(cluster.scratch().join("token"), token)?;
+        Ok(Fixture {
+            cluster,
+            kubectl,
+            servers: Servers::of(cluster)?,
+            tls: trireme_client::client_config(&read("ca.pem")?, Some((&certificate, &key)))?,
+            runtime: Runtime::new()?,
+        })
+    }
+
+    fn field(&self, machine: &str, name: &str) -> Result<String> {
+        let entry = self.cluster.machine(machine)?;
+        Ok(entry[name].as_str().context("no such field")?.to_owned())
+    }
+
+    fn api_address(&self, server: &str) -> Result<String> {
+        Ok(format!("{}:6443", self.field(server, "address")?))
+    }
+
+    fn config(&self, address: &str) -> ClientConfig {
+        ClientConfig::new(vec![address.to_owned()], self.tls.clone(), "e2e")
+    }
+
+    /// Returns a client of exactly one address.
+    fn client(&self, address: &str) -> Result<Client> {
+        let _guard = self.runtime.enter();
+        Ok(Client::fixed(self.config(address))?)
+    }
+
+    fn spawn(&self, name: &str, command: &mut Command, machine: Option<&str>) -> Result<Process> {
+        let log = self.cluster.data().join(format!("logs/{name}.log"));
+        let log = File::options().create(true).append(true).open(log)?;
+        let state = self.cluster.scratch().join("state");
+        command.env("STATE_DIRECTORY", state).stdin(Stdio::null());
+        command.stdout(log.try_clone()?).stderr(log);
+        Ok(Process(match machine {
+            Some(machine) => {
+                let namespace = self.field(machine, "namespace")?;
+                trireme_network::spawn_in_netns(command, Path::new(&namespace))?
+            }
+            None => command.spawn()?,
+        }))
+    }
+
+    /// Starts a gateway without listeners that is given one server.
+    fn proxy(&self, name: &str, server: &str) -> Result<Process> {
+        let mut command = Command::new(trireme()?.with_file_name("trireme-proxy"));
+        command.args(["router", "--discovery", server]);
+        command.args([
+            "--admin=none",
+            "--status=none",
+            "--metrics=none",
+            "--agent=none",
+        ]);
+        let ca = self.cluster.data().join("server-1/tls/ca.pem");
+        command.arg("--authorities").arg(ca);
+        command
+            .arg("--token")
+            .arg(self.cluster.scratch().join("token"));
+        command
+            .env("POD_NAME", name)
+            .env("POD_NAMESPACE", "default");
+        command.env("INSTANCE_IP", "127.0.0.1");
+        command.env_remove("KUBERNETES_SERVICE_HOST");
+        self.spawn("proxy", &mut command, None)
+    }
+
+    /// Waits until the proxy has an xDS stream to one of these servers.
+    fn until_proxy_uses(&self, name: &str, servers: &[Client], limit: Duration) -> Result<()> {
+        eventually("the proxy connects", limit, || {
+            for server in servers {
+                let status = self.runtime.block_on(server.mesh_status(true))?;
+                let is_proxy = |it: &v1::MeshWorkload| it.node_id.contains(&format!("~{name}."));
+                if status.workloads.iter().any(is_proxy) {
+                    return Ok(());
+                }
+            }
+            anyhow::bail!("{name} has no stream to the expected servers")
+        })?;
+        Ok(())
+    }
+
+    /// Restarts the node agent with `--join` naming only this server, which it then prefers.
+    fn restart_node(&self, server: &str) -> Result<()> {
+        let mut words = self.cluster.end(NODE_NAME, Signal::SIGKILL)?;
+        let join = words.iter().position(|word| word == "--join");
+        words[join.context("no --join")? + 1] = server.to_owned();
+        self.cluster.go_on(NODE_NAME, &trireme()?, &words)?;
+        Ok(())
+    }
+
+    fn until_lease_renewed(&self, client: &Client, limit: Duration) -> Result<()> {
+        let renewed = || -> Result<Value> {
+            let lease = client.get(LEASE, "kube-node-lease", NODE_NAME);
+            Ok(self.runtime.block_on(lease)?["spec"]["renewTime"].take())
+        };
+        let (before, _) = eventually("the lease can be read", limit, &renewed)?;
+        eventually("the node renews its lease", limit, || {
+            ensure!(renewed()? != before, "last renewed at {before}");
+            Ok(())
+        })?;
+        Ok(())
+    }
+
+    /// Creates a pod, and waits for its first status: the node's watch and its writes both work.
+    fn until_pod_reported(&self, client: &Client, name: &str, limit: Duration) -> Result<()> {
+        let container = json!({"name": "main", "image": "trireme.local/hello"});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
+            "spec": {"nodeName": NODE_NAME, "containers": [container]}});
+        eventually("the node reports a new pod", limit, || {
+            let pod = match self.runtime.block_on(client.create(POD, "default", &pod)) {
+                Err(error) if error.is_already_exists() => {
+                    self.runtime.block_on(client.get(POD, "default", name))?
+                }
+                created => created?,
+            };
+            ensure!(pod["status"]["containerStatuses"].is_array(), "{pod}");
+            Ok(())
+        })?;
+        Ok(())
+    }
+
+    fn nft(&self, server: &str, rules: &str) -> Result<()> {
+        let mut nft = self.spawn("nft", Command::new("nft").arg(rules), Some(server))?;
+        ensure!(nft.0.wait()?.success(), "nft {rules}");
+        Ok(())
+    }
+
+    /// Cuts the server at `position` (the leader is first) off from its peers while the node and the proxy use it.
+    fn isolate_and_heal(&self, role: &str, position: usize) -> Result<()> {
+        let mut names = self.servers.leader_first()?;
+        let isolated = names.remove(position);
+        let address = self.api_address(&isolated)?;
+        let healthy = names.iter().map(|it| self.client(&self.api_address(it)?));
+        let healthy = healthy.collect::<Result<Vec<_>>>()?;
+        self.restart_node(&address)?;
+        let _proxy = self.proxy(role, &address)?;
+        self.until_proxy_uses(role, &[self.client(&address)?], TIMEOUT)?;
+        self.until_pod_reported(&healthy[0], &format!("before-{role}"), TIMEOUT)?;
+
+        let peers = names.iter().map(|it| self.field(it, "address"));
+        let peers = peers.collect::<Result<Vec<_>>>()?.join(", ");
+        let rules = format!(
+            "add table ip isolate; \
+             add chain ip isolate rx {{ type filter hook input priority 0; }}; \
+             add chain ip isolate tx {{ type filter hook output priority 0; }}; \
+             add rule ip isolate rx ip saddr {{ {peers} }} drop; \
+             add rule ip isolate tx ip daddr {{ {peers} }} drop"
+        );
+        self.nft(&isolated, &rules)?;
+        let start = Instant::now();
+        let left = || FAILOVER_TIMEOUT.saturating_sub(start.elapsed());
+        self.until_lease_renewed(&healthy[0], left())?;
+        self.until_pod_reported(&healthy[0], &format!("after-{role}"), left())?;
+        self.until_proxy_uses(role, &healthy, left())?;
+        println!("left the isolated {role} within {:?}", start.elapsed());
+        let node = self.runtime.block_on(healthy[0].get(NODE, "", NODE_NAME))?;
+        ensure!(node["spec"]["taints"].is_null(), "{node}");
+
+        self.nft(&isolated, "delete table ip isolate")?;
+        self.servers.serves(self.cluster.pid_of(&isolated)?)
+    }
+
+    /// Adds a fourth server, on other ports of the first machine, and removes the three that every client started with.
+    fn replace_all_servers(&self) -> Result<()> {
+        let first = self.api_address("server-1")?;
+        let listen: SocketAddr = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        let start = || -> Result<(Process, Process, Client)> {
+            let mut balance = Command::new(trireme()?);
+            balance.args([
+                "balance",
+                "--listen",
+                &listen.to_string(),
+                "--servers",
+                &first,
+            ]);
+            let _guard = self.runtime.enter();
+            let file = self.cluster.scratch().join("state/client");
+            Ok((
+                self.spawn("balance-of-one", &mut balance, None)?,
+                self.proxy(PROXY_NAME, &first)?,
+                Client::with_state_file(self.config(&first), file)?,
+            ))
+        };
+        self.restart_node(&first)?;
+        let running = start()?;
+
+        let host = self.field("server-1", "address")?;
+        let new = format!("{host}:7443");
+        let mut server = Command::new(trireme()?);
+        server.args(["server", "--name", "server-4", "--address", &host]);
+        server.args([
+            "--api-port",
+            "7443",
+            "--peer-port",
+            "7444",
+            "--join",
+            &first,
+        ]);
+        server
+            .arg("--token-file")
+            .arg(self.cluster.data().join("server-1/token"));
+        server
+            .arg("--data")
+            .arg(self.cluster.scratch().join("server-4"));
+        let _server = self.spawn("server-4", &mut server, Some("server-1"))?;
+        self.until_saved(|members| members.contains(&new))?;
+        let survivor = self.client(&new)?;
+        for name in ["server-1", "server-2", "server-3"] {
+            eventually("the server is removed", TIMEOUT, || {
+                let status = self.runtime.block_on(survivor.cluster_status())?;
+                let mut members = status.servers.into_iter().filter_map(|it| it.server);
+                if let Some(member) = members.find(|it| it.name == name) {
+                    self.runtime.block_on(survivor.remove_server(member.id))?;
+                }
+                Ok(())
+            })?;
+        }
+        self.until_saved(|members| members == [new.clone()])?;
+        for name in ["server-1", "server-2", "server-3"] {
+            // A removed server may have exited by itself.
+            let _ = self.cluster.end(name, Signal::SIGKILL);
+        }
+
+        let all_work = |client: &Client| -> Result<()> {
+            self.until_lease_renewed(client, TIMEOUT)?;
+            self.until_proxy_uses(PROXY_NAME, std::slice::from_ref(&survivor), TIMEOUT)?;
+            let through = format!("--server=https://{listen}");
+            eventually("the balancer relays", TIMEOUT, || {
+                self.kubectl.ok(&[&through, "get", "--raw", "/readyz"])
+            })?;
+            Ok(())
+        };
+        all_work(&running.2)?;
+        drop(running);
+        eventually("the proxy's stream ends", TIMEOUT, || {
+            let status = self.runtime.block_on(survivor.mesh_status(true))?;
+            ensure!(
+                !status
+                    .workloads
+                    .iter()
+                    .any(|it| it.node_id.contains(PROXY_NAME))
+            );
+            Ok(())
+        })?;
+        self.restart_node(&first)?;
+        all_work(&start()?.2)
+    }
+
+    /// Waits until the member lists that the node, the proxy, the balancer and the client have saved all match.
+    fn until_saved(&self, matches: impl Fn(&[String]) -> bool) -> Result<()> {
+        let configured = format!("configured {}\n", self.api_address("server-1")?);
+        let node = Path::new(&self.field(NODE_NAME, "data")?).join("node.json");
+        eventually("the members are saved", TIMEOUT, || {
+            let mut saved: Value = serde_json::from_slice(&std::fs::read(&node)?)?;
+            let mut lists: Vec<Vec<String>> =
+                vec![serde_json::from_value(saved["servers"].take())?];
+            for file in std::fs::read_dir(self.cluster.scratch().join("state"))? {
+                let text = std::fs::read_to_string(file?.path())?;
+                if text.starts_with(&configured) {
+                    let members = text.lines().filter_map(|it| it.strip_prefix("member "));
+                    lists.push(members.map(str::to_owned).collect());
+                }
+            }
+            ensure!(
+                lists.len() == 4 && lists.iter().all(|it| matches(it)),
+                "{lists:?}"
+            );
+            Ok(())
+        })?;
+        Ok(())
+    }
+}
