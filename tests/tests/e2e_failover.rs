@@ -13,13 +13,14 @@ use e2e::{Cluster, Kubectl, eventually};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
-use trireme_client::{Client, ClientConfig, v1};
+use trireme_client::{Client, ClientConfig, WatchOptions, v1};
 use trireme_model::kinds::{LEASE, NODE, POD};
 
 /// A node that is silent for 10 s is tainted, and an isolated server ends its watches no sooner. Failover takes about 4 s.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(9);
 /// For steps without a deadline of their own, on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
+const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 const NODE_NAME: &str = "node-1";
 const PROXY_NAME: &str = "outside";
 
@@ -30,6 +31,7 @@ fn clients_leave_isolated_servers_and_survive_the_replacement_of_all() -> Result
         let fixture = Fixture::new(&cluster)?;
         fixture.isolate_and_heal("leader", 0)?;
         fixture.isolate_and_heal("follower", 1)?;
+        fixture.lose_quorum_and_heal()?;
         fixture.replace_all_servers()
     };
     scenario().with_context(|| cluster.logs())?;
@@ -190,6 +192,25 @@ impl<'a> Fixture<'a> {
         Ok(())
     }
 
+    /// Drops all packets between a server and its peers. Clients still reach it.
+    fn isolate(&self, server: &str) -> Result<()> {
+        let peers = SERVERS.iter().filter(|it| **it != server);
+        let peers = peers.map(|it| self.field(it, "address"));
+        let peers = peers.collect::<Result<Vec<_>>>()?.join(", ");
+        let rules = format!(
+            "add table ip isolate; \
+             add chain ip isolate rx {{ type filter hook input priority 0; }}; \
+             add chain ip isolate tx {{ type filter hook output priority 0; }}; \
+             add rule ip isolate rx ip saddr {{ {peers} }} drop; \
+             add rule ip isolate tx ip daddr {{ {peers} }} drop"
+        );
+        self.nft(server, &rules)
+    }
+
+    fn heal(&self, server: &str) -> Result<()> {
+        self.nft(server, "delete table ip isolate")
+    }
+
     /// Cuts the server at `position` (the leader is first) off from its peers while the node and the proxy use it.
     fn isolate_and_heal(&self, role: &str, position: usize) -> Result<()> {
         let mut names = self.servers.leader_first()?;
@@ -202,16 +223,7 @@ impl<'a> Fixture<'a> {
         self.until_proxy_uses(role, &[self.client(&address)?], TIMEOUT)?;
         self.until_pod_reported(&healthy[0], &format!("before-{role}"), TIMEOUT)?;
 
-        let peers = names.iter().map(|it| self.field(it, "address"));
-        let peers = peers.collect::<Result<Vec<_>>>()?.join(", ");
-        let rules = format!(
-            "add table ip isolate; \
-             add chain ip isolate rx {{ type filter hook input priority 0; }}; \
-             add chain ip isolate tx {{ type filter hook output priority 0; }}; \
-             add rule ip isolate rx ip saddr {{ {peers} }} drop; \
-             add rule ip isolate tx ip daddr {{ {peers} }} drop"
-        );
-        self.nft(&isolated, &rules)?;
+        self.isolate(&isolated)?;
         let start = Instant::now();
         let left = || FAILOVER_TIMEOUT.saturating_sub(start.elapsed());
         self.until_lease_renewed(&healthy[0], left())?;
@@ -221,8 +233,44 @@ impl<'a> Fixture<'a> {
         let node = self.runtime.block_on(healthy[0].get(NODE, "", NODE_NAME))?;
         ensure!(node["spec"]["taints"].is_null(), "{node}");
 
-        self.nft(&isolated, "delete table ip isolate")?;
+        self.heal(&isolated)?;
         self.servers.serves(self.cluster.pid_of(&isolated)?)
+    }
+
+    /// Without any quorum, proxies keep their streams, new proxies are configured, and the node keeps its server list.
+    fn lose_quorum_and_heal(&self) -> Result<()> {
+        let address = self.api_address(SERVERS[0])?;
+        let server = [self.client(&address)?];
+        let _running = self.proxy("running", &address)?;
+        self.until_proxy_uses("running", &server, TIMEOUT)?;
+        let connected_at = || -> Result<u64> {
+            let status = self.runtime.block_on(server[0].mesh_status(true))?;
+            let mut workloads = status.workloads.into_iter();
+            let proxy = workloads.find(|it| it.node_id.contains("~running."));
+            Ok(proxy.context("the proxy has no stream")?.connected_at)
+        };
+        let node = Path::new(&self.field(NODE_NAME, "data")?).join("node.json");
+        let state = || anyhow::Ok((connected_at()?, std::fs::read_to_string(&node)?));
+        let before = state()?;
+        let options = WatchOptions::default();
+        let mut watch = self.runtime.block_on(server[0].watch(NODE, &options))?;
+
+        self.isolate(SERVERS[0])?;
+        self.isolate(SERVERS[1])?;
+        // The server ends its watches once it has given up on the quorum.
+        let ended = async { while let Some(Ok(_)) = watch.next().await {} };
+        let ended = async { tokio::time::timeout(TIMEOUT, ended).await };
+        self.runtime.block_on(ended).context("the watch ends")?;
+        let _new = self.proxy("new", &address)?;
+        self.until_proxy_uses("new", &server, TIMEOUT)?;
+        let stale_read = server[0].get_at(NODE, "", NODE_NAME, "0");
+        self.runtime.block_on(stale_read)?;
+        let after = state()?;
+        ensure!(after == before, "{before:?} became {after:?}");
+
+        self.heal(SERVERS[0])?;
+        self.heal(SERVERS[1])?;
+        self.until_lease_renewed(&server[0], TIMEOUT)
     }
 
     /// Adds a fourth server, on other ports of the first machine, and removes the three that every client started with.
@@ -270,7 +318,7 @@ impl<'a> Fixture<'a> {
         let _server = self.spawn("server-4", &mut server, Some("server-1"))?;
         self.until_saved(|members| members.contains(&new))?;
         let survivor = self.client(&new)?;
-        for name in ["server-1", "server-2", "server-3"] {
+        for name in SERVERS {
             eventually("the server is removed", TIMEOUT, || {
                 let status = self.runtime.block_on(survivor.cluster_status())?;
                 let mut members = status.servers.into_iter().filter_map(|it| it.server);
@@ -281,7 +329,7 @@ impl<'a> Fixture<'a> {
             })?;
         }
         self.until_saved(|members| members == [new.clone()])?;
-        for name in ["server-1", "server-2", "server-3"] {
+        for name in SERVERS {
             // A removed server may have exited by itself.
             let _ = self.cluster.end(name, Signal::SIGKILL);
         }
