@@ -1,7 +1,12 @@
 //! What an Ingress says to its controller beside its specification: annotations of ingress-nginx, which many charts
 //! have, whoever serves them. Those that have an effect here mean what they mean there.
 
+mod access_control;
+pub mod classes;
+
 use regex::{Regex, RegexBuilder};
+
+pub use access_control::is_access_control;
 
 /// The controller of the classes that this cluster's own gateway serves.
 pub const CONTROLLER: &str = "trireme.dev/ingress";
@@ -15,6 +20,16 @@ const READ: [&str; 4] = [REWRITE_TARGET, USE_REGEX, SSL_REDIRECT, FORCE_SSL_REDI
 
 /// Of a compiled expression; half of what proxies take, so that none refuses one, and with it everybody's routes.
 const EXPRESSION_MAX_BYTES: usize = 128 * 1024;
+
+/// Returns why the built-in gateway does not serve an Ingress with these access-control annotations.
+pub fn access_control_message(annotations: &[&str]) -> String {
+    format!(
+        "the built-in gateway does not serve this Ingress, and responds 403 on its paths: it does not implement the \
+         access control in {}. Enforce it with an AuthorizationPolicy and remove the annotations, or use the controller \
+         that they are for",
+        annotations.join(", ")
+    )
+}
 
 /// See the module's page.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -17,6 +17,7 @@ pub mod former;
 mod gateway;
 pub mod gateway_api;
 mod grpc_status;
+pub mod host_ownership;
 mod legacy;
 pub mod mesh_config;
 mod object;

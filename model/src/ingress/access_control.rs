@@ -1,0 +1,128 @@
+//! Access-control annotations of other ingress controllers. The built-in gateway implements none of them, so serving an
+//! Ingress that has one would publish it unprotected.
+
+/// An annotation configures an ingress controller if its prefix contains one of these. ingress-nginx and others allow a
+/// custom prefix, which usually keeps one of these words.
+const CONTROLLERS: [&str; 16] = [
+    "ingress",
+    "nginx",
+    "haproxy",
+    "traefik",
+    "kong",
+    "apisix",
+    "contour",
+    "f5.com",
+    "citrix",
+    "pomerium",
+    "higress",
+    "ambassador",
+    "zalando",
+    "bunkerweb",
+    "ngrok",
+    "kubernetes.azure.com",
+];
+
+/// Words of an annotation's name that mark it as access control, or as configuration that can contain any.
+const WORDS: [&str; 31] = [
+    "acl",
+    "auth",
+    "authentication",
+    "authorization",
+    "authreq",
+    "authsignin",
+    "authtls",
+    "basicauth",
+    "deny",
+    "filter",
+    "jwt",
+    "middleware",
+    "middlewares",
+    "mtls",
+    "oauth",
+    "oauth2",
+    "oidc",
+    "plugin",
+    "plugins",
+    "policies",
+    "policy",
+    "predicate",
+    "shield",
+    "snippet",
+    "snippets",
+    "waf",
+    "wafv2",
+    "modsecurity",
+    "owasp",
+    "passthrough",
+    "cidrs",
+];
+
+/// The same for parts of a name, compared without separators.
+const FRAGMENTS: [&str; 19] = [
+    "allowlist",
+    "whitelist",
+    "denylist",
+    "blacklist",
+    "blocklist",
+    "sourcerange",
+    "allowedips",
+    "allowedusers",
+    "alloweddomains",
+    "allowedidpclaims",
+    "clientca",
+    "clientcert",
+    "verifyclient",
+    "tlsoptions",
+    "configbackend",
+    "configfrontend",
+    "securitygroups",
+    "appprotect",
+    "useprivateip",
+];
+
+/// Names that contain one of the above and restrict no client.
+const UNRELATED: [&str; 7] = [
+    "limitwhitelist",
+    "limitallowlist",
+    "sslpolicy",
+    "sslnegotiationpolicy",
+    "retrypolicy",
+    "referrerpolicy",
+    "contentsecuritypolicy",
+];
+
+/// Returns whether an annotation restricts who may reach an Ingress when its own controller serves it.
+pub fn is_access_control(name: &str, value: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let value = value.trim().to_ascii_lowercase();
+    // Traefik 1 has names without a slash.
+    let (prefix, key) = name.split_once('/').unwrap_or((&name, &name));
+    if !CONTROLLERS.iter().any(|it| prefix.contains(it)) {
+        return false;
+    }
+    let compact: String = key.chars().filter(char::is_ascii_alphanumeric).collect();
+    let items = || value.split([',', ' ', '\n']).filter(|it| !it.is_empty());
+    // Pomerium denies by default: an annotation can only be a part of its policy.
+    let is_opaque = prefix.contains("pomerium") || prefix.contains("ambassador") && key == "config";
+    match compact.as_str() {
+        _ if matches!(value.as_str(), "" | "false" | "off" | "none") => false,
+        _ if is_opaque => true,
+        "scheme" => value == "internal",
+        // Traefik: the two entry points that are public by convention.
+        "routerentrypoints" => {
+            !items().any(|it| ["web", "websecure", "http", "https"].contains(&it))
+        }
+        _ if UNRELATED.iter().any(|it| compact.contains(it)) => false,
+        // cert-manager's HTTP-01 solver sets an allow list that admits everyone.
+        _ if is_allow_list(&compact) && items().any(|it| it == "0.0.0.0/0") => false,
+        _ => {
+            key.split(['-', '.', '_']).any(|word| WORDS.contains(&word))
+                || FRAGMENTS.iter().any(|it| compact.contains(it))
+        }
+    }
+}
+
+fn is_allow_list(compact: &str) -> bool {
+    let words = ["allowlist", "whitelist", "inboundcidrs"];
+    words.iter().any(|it| compact.contains(it))
+}

@@ -1,0 +1,89 @@
+//! IngressClasses, present and deleted, and the controller that an Ingress belongs to by them.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::CONTROLLER;
+
+/// On Namespace `kube-system`: the classes that belonged to other controllers, as JSON. Admission writes it in the
+/// transaction that changes or deletes the class.
+pub const FORMER_CLASSES_ANNOTATION: &str = "trireme.dev/former-ingress-classes";
+
+/// An IngressClass that exists.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Class {
+    pub controller: String,
+    pub is_default: bool,
+}
+
+/// The record of another controller's class, which outlives the class.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct FormerClass {
+    pub controller: String,
+    /// The last time at which it was a default class, in seconds since the epoch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default_until: Option<i64>,
+}
+
+/// All classes by name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Classes {
+    pub present: BTreeMap<String, Class>,
+    pub former: BTreeMap<String, FormerClass>,
+}
+
+/// The controller that is responsible for an Ingress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Assignment<'a> {
+    BuiltIn,
+    Other,
+    /// It belonged to another controller through a class that is deleted, or is no longer the default.
+    Orphaned {
+        class: &'a str,
+        controller: &'a str,
+    },
+}
+
+/// Parses the value of [`FORMER_CLASSES_ANNOTATION`]. Admission rejects values that do not parse.
+pub fn former_classes(
+    annotation: &str,
+) -> Result<BTreeMap<String, FormerClass>, serde_json::Error> {
+    serde_json::from_str(annotation)
+}
+
+impl Classes {
+    /// Returns the controller of an Ingress with this class and creation time.
+    pub fn assignment(&self, class: Option<&str>, created: Option<Timestamp>) -> Assignment<'_> {
+        let former = match class.filter(|it| !it.is_empty()) {
+            Some(class) => match self.present.get(class) {
+                Some(it) if it.controller == CONTROLLER => return Assignment::BuiltIn,
+                Some(_) => return Assignment::Other,
+                None => self.former.get_key_value(class),
+            },
+            None => {
+                let mut present = self.present.values();
+                if present.any(|it| it.is_default && it.controller != CONTROLLER) {
+                    return Assignment::Other;
+                }
+                let created = created.map_or(i64::MIN, |it| it.as_second());
+                let mut former = self.former.iter();
+                former.find(|(_, it)| it.default_until.is_some_and(|until| created <= until))
+            }
+        };
+        former.map_or(Assignment::BuiltIn, |(class, it)| Assignment::Orphaned {
+            class,
+            controller: &it.controller,
+        })
+    }
+}
+
+/// Returns why the built-in gateway does not serve an orphaned Ingress, and what to do about it.
+pub fn orphaned_message(class: &str, controller: &str) -> String {
+    format!(
+        "the built-in gateway does not serve this Ingress: it belonged to controller {controller} through IngressClass \
+         {class:?}. Reinstall that controller, or set spec.ingressClassName to a class of {CONTROLLER}"
+    )
+}

@@ -1,0 +1,228 @@
+//! Host ownership: the annotations that configure it, and the record of when an object claimed each of its hosts.
+//!
+//! Claims are ordered by store revision. A host that an object has had since its creation counts from the object's create
+//! revision. Admission records the exceptions in [`CLAIMS_ANNOTATION`]: hosts that an update added, and hosts that another
+//! object of the namespace had claimed earlier.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::kinds::{self, INGRESS_CLASS_ANNOTATION, Kind};
+use crate::meta;
+
+/// The Namespace whose annotations hold the cluster's settings. It cannot be deleted, and neither `edit` nor `admin`
+/// may change a Namespace.
+pub const SETTINGS_NAMESPACE: &str = "kube-system";
+/// On [`SETTINGS_NAMESPACE`]: [`ENFORCE`] or [`REPORT`]. Clusters that an earlier release created have none, and report.
+pub const MODE_ANNOTATION: &str = "mesh.trireme.io/host-ownership";
+pub const ENFORCE: &str = "Enforce";
+pub const REPORT: &str = "Report";
+/// On [`SETTINGS_NAMESPACE`]: hosts that an administrator assigns, as `HOST=NAMESPACE,...`.
+pub const OWNERS_ANNOTATION: &str = "mesh.trireme.io/host-owners";
+/// On a Service or another object that owns hosts: the namespaces that may use them too, or `*`.
+pub const GRANT_ANNOTATION: &str = "mesh.trireme.io/share-hosts-with";
+/// Written by admission alone: a JSON list of [`Record`]s.
+pub const CLAIMS_ANNOTATION: &str = "mesh.trireme.io/host-claims";
+/// Never stored: the server sets it on the copy from which it generates proxy configuration.
+pub const CREATE_REVISION_ANNOTATION: &str = "mesh.trireme.io/create-revision";
+
+/// Claims of one object. A VirtualService has one for each pair of host and gateway, so their number needs a bound of its own.
+pub const MAX_CLAIMS: usize = 4096;
+
+/// The kinds whose objects claim hosts.
+pub const CLAIMING_KINDS: [&Kind; 8] = [
+    kinds::INGRESS,
+    kinds::VIRTUAL_SERVICE,
+    kinds::GATEWAY,
+    kinds::SERVICE_ENTRY,
+    kinds::KUBERNETES_GATEWAY,
+    kinds::HTTP_ROUTE,
+    kinds::GRPC_ROUTE,
+    kinds::TLS_ROUTE,
+];
+
+/// A host of an object, and where the object wants it. Pointing an object at another gateway is a new claim.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Claim {
+    pub host: String,
+    /// The class of an Ingress, `namespace/name` of a route's Gateway, the proxies that a Gateway selects, or `.`
+    /// for a ServiceEntry that is not exported.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub target: String,
+    /// `PORT/PROTOCOL` of a Gateway's server or listener.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub listener: String,
+}
+
+/// A claim that does not count from the object's creation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    #[serde(flatten)]
+    pub claim: Claim,
+    /// `None` for a claim that the object's last write added: its revision is the resourceVersion, which admission cannot
+    /// know in advance. The next write fills it in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
+}
+
+/// Returns the revision of each recorded claim of an object.
+pub fn recorded(annotation: Option<&str>, resource_version: &str) -> BTreeMap<Claim, u64> {
+    let records: Vec<Record> = annotation
+        .and_then(|it| serde_json::from_str(it).ok())
+        .unwrap_or_default();
+    let last_write = resource_version.parse().unwrap_or(u64::MAX);
+    let records = records.into_iter();
+    records
+        .map(|it| (it.claim, it.revision.unwrap_or(last_write)))
+        .collect()
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> + Clone {
+    list.as_array().into_iter().flatten()
+}
+
+fn strings(list: &Value) -> impl Iterator<Item = &str> + Clone {
+    items(list).filter_map(Value::as_str)
+}
+
+fn or_any(host: &Value) -> &str {
+    host.as_str().filter(|it| !it.is_empty()).unwrap_or("*")
+}
+
+/// Returns the class that an Ingress names, by field or by the legacy annotation.
+pub fn ingress_class(ingress: &Value) -> Option<&str> {
+    let class = ingress["spec"]["ingressClassName"].as_str();
+    class.or_else(|| meta::annotation(ingress, INGRESS_CLASS_ANNOTATION))
+}
+
+/// Returns the claims of an object in its stored form, or `None` if it has more than [`MAX_CLAIMS`].
+pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
+    let (spec, namespace) = (&object["spec"], meta::namespace(object));
+    let mut all = BTreeSet::new();
+    let mut count = 0;
+    let mut add = |host: &str, target: &str, listener: &str| {
+        count += 1;
+        all.insert(Claim {
+            host: host.to_ascii_lowercase(),
+            target: target.to_owned(),
+            listener: listener.to_owned(),
+        });
+        (count <= MAX_CLAIMS).then_some(())
+    };
+    // A digest, because every claim repeats it (FNV-1a).
+    let digest = |value: String| {
+        let hash = value.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+            (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+        });
+        format!("{hash:016x}")
+    };
+    let listener = |port: &Value, protocol: &Value| {
+        format!("{port}/{}", protocol.as_str().unwrap_or_default())
+    };
+    if kind == kinds::INGRESS {
+        let class = ingress_class(object).unwrap_or_default();
+        let rules = items(&spec["rules"]).map(|it| or_any(&it["host"]));
+        let tls = items(&spec["tls"]).flat_map(|it| strings(&it["hosts"]));
+        let default = spec["defaultBackend"].is_object().then_some("*");
+        for host in rules.chain(default) {
+            add(host, class, "")?;
+        }
+        for host in tls {
+            // Unlike a rule, a certificate for a wildcard does not reserve the names below it.
+            add(
+                host,
+                class,
+                if host.starts_with('*') { "443/TLS" } else { "" },
+            )?;
+        }
+    } else if kind == kinds::VIRTUAL_SERVICE {
+        let matches = items(&spec["tls"]).flat_map(|it| items(&it["match"]));
+        let server_names = matches.flat_map(|it| strings(&it["sniHosts"]));
+        let hosts: Vec<&str> = strings(&spec["hosts"]).chain(server_names).collect();
+        for gateway in strings(&spec["gateways"]).filter(|it| *it != "mesh") {
+            let gateway = match gateway.contains('/') {
+                true => gateway.to_owned(),
+                false => format!("{namespace}/{gateway}"),
+            };
+            for host in &hosts {
+                add(host, &gateway, "")?;
+            }
+        }
+    } else if kind == kinds::GATEWAY {
+        let selector = spec["selector"].as_object().into_iter().flatten();
+        let selector: BTreeMap<_, _> = selector.map(|(name, it)| (name, it.as_str())).collect();
+        let selector = digest(format!("{selector:?}"));
+        for server in items(&spec["servers"]) {
+            let port = listener(&server["port"]["number"], &server["port"]["protocol"]);
+            for host in strings(&server["hosts"]) {
+                add(
+                    host.split_once('/').map_or(host, |it| it.1),
+                    &selector,
+                    &port,
+                )?;
+            }
+        }
+    } else if kind == kinds::SERVICE_ENTRY {
+        let mut export_to = strings(&spec["exportTo"]).peekable();
+        let is_private =
+            export_to.peek().is_some() && export_to.all(|it| [".", "~", namespace].contains(&it));
+        for host in strings(&spec["hosts"]).chain(strings(&spec["addresses"])) {
+            add(host, if is_private { "." } else { "" }, "")?;
+        }
+    } else if kind == kinds::KUBERNETES_GATEWAY {
+        let services = items(&spec["addresses"]).filter(|it| it["type"] == "Hostname");
+        let services: Vec<_> = services.map(|it| it["value"].as_str()).collect();
+        let proxies = digest(format!("{} {services:?}", spec["gatewayClassName"]));
+        for it in items(&spec["listeners"]) {
+            let port = listener(&it["port"], &it["protocol"]);
+            add(or_any(&it["hostname"]), &proxies, &port)?;
+        }
+    } else {
+        let mut hosts: Vec<&str> = strings(&spec["hostnames"]).collect();
+        if hosts.is_empty() {
+            hosts.push("*");
+        }
+        for parent in items(&spec["parentRefs"]) {
+            let within = parent["namespace"].as_str().filter(|it| !it.is_empty());
+            let name = parent["name"].as_str().unwrap_or_default();
+            let gateway = format!("{}/{name}", within.unwrap_or(namespace));
+            for host in &hosts {
+                add(host, &gateway, "")?;
+            }
+        }
+    }
+    Some(all)
+}
+
+/// An entry of [`OWNERS_ANNOTATION`] that cannot be parsed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is not HOST=NAMESPACE, such as shop.example.com=shop or *.example.com=web")]
+pub struct InvalidOwner(String);
+
+/// Parses the value of [`OWNERS_ANNOTATION`] into the namespaces of each host.
+pub fn owners(annotation: &str) -> Result<BTreeMap<String, BTreeSet<String>>, InvalidOwner> {
+    let is_label =
+        |it: &str| !it.is_empty() && it.chars().all(|it| it.is_ascii_alphanumeric() || it == '-');
+    let is_host = |it: &str| it.strip_prefix("*.").unwrap_or(it).split('.').all(is_label);
+    let mut owners: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for entry in list(annotation) {
+        let pair = entry.split_once('=');
+        let (host, namespace) = pair
+            .filter(|(host, namespace)| {
+                (*host == "*" || is_host(host)) && (*namespace == "*" || is_label(namespace))
+            })
+            .ok_or_else(|| InvalidOwner(entry.to_owned()))?;
+        let of_host = owners.entry(host.to_ascii_lowercase()).or_default();
+        of_host.insert(namespace.to_owned());
+    }
+    Ok(owners)
+}
+
+/// Returns the items of an annotation that separates them by commas or white space.
+pub fn list(annotation: &str) -> impl Iterator<Item = &str> {
+    let items = annotation.split(|it: char| it == ',' || it.is_whitespace());
+    items.filter(|it| !it.is_empty())
+}
