@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use trireme_model::istio::host_ownership::{ENFORCE, MODE_ANNOTATION, SETTINGS_NAMESPACE};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::status::Status;
 use trireme_model::{flowcontrol, meta};
@@ -97,6 +98,10 @@ pub(crate) async fn ensure(api: &Arc<Api>) -> Result<(), Status> {
                 .first()
                 .map_or(6443, SocketAddr::port);
             object["spec"]["ports"][0]["targetPort"] = port.into();
+        }
+        if *kind == *kinds::NAMESPACE && meta::name(&object) == SETTINGS_NAMESPACE {
+            // Takes effect only where the Namespace is created now: upgraded and restored clusters keep their mode.
+            meta::set_annotation(&mut object, MODE_ANNOTATION, ENFORCE);
         }
         let role = (*kind == *kinds::CLUSTER_ROLE).then(|| object.clone());
         if !ensure_object(&caller, kind, object).await?

@@ -3,14 +3,15 @@
 //!
 //! They are admitted all the same: manifests come in any order, and those who wrote them had other controllers in mind.
 
-use trireme_model::ingress::{Annotations, CONTROLLER};
-use trireme_model::kinds::{
-    INGRESS, INGRESS_CLASS, INGRESS_CLASS_ANNOTATION, Kind, SECRET, SERVICE,
-};
+use trireme_model::ingress::classes::{Assignment, orphaned_message};
+use trireme_model::ingress::{Annotations, access_control_message, is_access_control};
+use trireme_model::istio::host_ownership::ingress_class;
+use trireme_model::kinds::{INGRESS, Kind, SECRET, SERVICE};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
 use super::InnerStage;
+use super::former_ingress_classes::{assignment, read_classes};
 use super::review::Review;
 use crate::store::Store;
 
@@ -41,18 +42,29 @@ impl InnerStage for Warnings {
 fn warnings(names: &Names<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
     let mut found = Vec::new();
     let spec = &ingress["spec"];
-    let class = spec["ingressClassName"].as_str();
-    if let Some(class) = class.or_else(|| meta::annotation(ingress, INGRESS_CLASS_ANNOTATION)) {
-        match names.store.read_value(&INGRESS_CLASS.key("", class))? {
-            Some(class) if class["spec"]["controller"] != CONTROLLER => return Ok(found),
-            Some(_) => {}
-            None => found.push(format!(
-                "there is no IngressClass {class:?}: until somebody defines it, the cluster's own gateway serves this \
-                 Ingress"
-            )),
+    let classes = read_classes(names.store)?;
+    match assignment(&classes, ingress) {
+        Assignment::BuiltIn => {}
+        Assignment::Other => return Ok(found),
+        Assignment::Orphaned { class, controller } => {
+            return Ok(vec![orphaned_message(class, controller)]);
         }
     }
     let annotations = meta::annotations(ingress);
+    let access_control: Vec<&str> = annotations
+        .iter()
+        .filter(|(name, value)| is_access_control(name, value))
+        .map(|(name, _)| name.as_str())
+        .collect();
+    if !access_control.is_empty() {
+        return Ok(vec![access_control_message(&access_control)]);
+    }
+    if let Some(class) = ingress_class(ingress).filter(|it| !classes.present.contains_key(*it)) {
+        found.push(format!(
+            "there is no IngressClass {class:?}: until somebody defines it, the cluster's own gateway serves this \
+             Ingress"
+        ));
+    }
     let unread = annotations.keys().map(String::as_str);
     let unread: Vec<&str> = unread.filter(|name| Annotations::is_unread(name)).collect();
     if !unread.is_empty() {

@@ -1,11 +1,12 @@
-//! The classes that a cluster begins with: of storage, and of Ingresses. Unlike a role they are the users' own from then
+//! The classes that a cluster begins with: of storage, Ingresses and Gateways. Unlike a role they are the users' own from then
 //! on: who deletes one, or makes another one the default, is not to find it back when the next leader starts. A mark on a
 //! namespace that never goes says that it was made.
 
 use serde_json::{Value, json};
 use trireme_model::ingress::CONTROLLER;
+use trireme_model::istio::gateway_api;
 use trireme_model::kinds::{
-    DEFAULT_INGRESS_CLASS_ANNOTATION, INGRESS_CLASS, Kind, NAMESPACE, STORAGE_CLASS,
+    DEFAULT_INGRESS_CLASS_ANNOTATION, GATEWAY_CLASS, INGRESS_CLASS, Kind, NAMESPACE, STORAGE_CLASS,
 };
 use trireme_model::meta;
 use trireme_model::status::Status;
@@ -20,6 +21,7 @@ use crate::verb::update::{UpdateRequest, update};
 const HOLDER: &str = "kube-system";
 const STORAGE_MADE: &str = "trireme.dev/storage-class-made";
 const INGRESS_MADE: &str = "trireme.dev/ingress-class-made";
+const GATEWAY_MADE: &str = "trireme.dev/gateway-classes-made";
 
 fn storage() -> Value {
     json!({
@@ -48,16 +50,41 @@ fn ingress() -> Value {
     })
 }
 
+/// Created once like the others: if Istio's own controller had the class `istio`, creating it again after its deletion
+/// would adopt that controller's Gateways.
+fn gateways() -> [Value; 2] {
+    let classes = [
+        ("trireme", "Served by the cluster's ingress gateway"),
+        (
+            "istio",
+            "Each Gateway has proxies and an address of its own",
+        ),
+    ];
+    classes.map(|(name, description)| {
+        json!({
+            "apiVersion": "gateway.networking.k8s.io/v1", "kind": "GatewayClass",
+            "metadata": { "name": name },
+            "spec": { "controllerName": gateway_api::CONTROLLER, "description": description },
+        })
+    })
+}
+
 pub(super) async fn ensure(caller: &Caller<'_>) -> Result<(), Status> {
-    once(caller, STORAGE_MADE, STORAGE_CLASS, storage()).await?;
+    once(caller, STORAGE_MADE, STORAGE_CLASS, &[storage()]).await?;
     // Without gateways nobody would serve them.
     if caller.api.config.mesh_gateways {
-        once(caller, INGRESS_MADE, INGRESS_CLASS, ingress()).await?;
+        once(caller, INGRESS_MADE, INGRESS_CLASS, &[ingress()]).await?;
+        once(caller, GATEWAY_MADE, GATEWAY_CLASS, &gateways()).await?;
     }
     Ok(())
 }
 
-async fn once(caller: &Caller<'_>, made: &str, kind: &Kind, class: Value) -> Result<(), Status> {
+async fn once(
+    caller: &Caller<'_>,
+    made: &str,
+    kind: &Kind,
+    classes: &[Value],
+) -> Result<(), Status> {
     let target = Target::object(NAMESPACE, "", HOLDER);
     for _ in 0..MAX_ATTEMPTS {
         let holder = caller.api.store.read_value(&target.key())?;
@@ -65,7 +92,9 @@ async fn once(caller: &Caller<'_>, made: &str, kind: &Kind, class: Value) -> Res
             return Ok(());
         };
         // The mark comes last: whoever dies before it does both again.
-        ensure_object(caller, kind, class.clone()).await?;
+        for class in classes {
+            ensure_object(caller, kind, class.clone()).await?;
+        }
         meta::set_annotation(&mut object, made, "true");
         let request = UpdateRequest {
             target: target.clone(),

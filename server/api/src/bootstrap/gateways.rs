@@ -58,19 +58,6 @@ pub(crate) fn objects(network: Network, cluster_domain: &str) -> Vec<Value> {
             "data": { "mesh": MESH },
         }),
     ];
-    for (name, description) in [
-        ("trireme", "Served by the cluster's ingress gateway"),
-        (
-            "istio",
-            "Each Gateway has proxies and an address of its own",
-        ),
-    ] {
-        objects.push(json!({
-            "apiVersion": "gateway.networking.k8s.io/v1", "kind": "GatewayClass",
-            "metadata": { "name": name },
-            "spec": { "controllerName": trireme_model::istio::gateway_api::CONTROLLER, "description": description },
-        }));
-    }
     for gateway in &GATEWAYS {
         objects.extend(gateway.objects(network, cluster_domain));
     }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::accepted::warnings;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, version};
 
 const CLASSES: &str = "/apis/networking.k8s.io/v1/ingressclasses";
 const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
@@ -85,4 +85,136 @@ async fn authors_hear_what_leads_nowhere() {
     let made = cluster.call("POST", INGRESSES, asked).await;
     assert_eq!(warnings(&made), [""; 0]);
     made.ok();
+}
+
+const SETTINGS: &str = "/api/v1/namespaces/kube-system";
+
+async fn annotation(cluster: &Cluster, path: &str, name: &str) -> Value {
+    let object = cluster.get(path).await.ok();
+    let value = object["metadata"]["annotations"][name].as_str();
+    value.map_or(Value::Null, |it| {
+        serde_json::from_str(it).unwrap_or(it.into())
+    })
+}
+
+fn for_hosts(name: &str, hosts: &[&str]) -> Value {
+    let rules: Vec<Value> = hosts.iter().map(|it| json!({"host": it})).collect();
+    json!({"metadata": {"name": name}, "spec": {"rules": rules}})
+}
+
+#[tokio::test]
+async fn a_deleted_class_of_another_controller_is_recorded() {
+    const FORMER: &str = "trireme.dev/former-ingress-classes";
+    let cluster = Cluster::start().await;
+    let class = |controller: &str| json!({"metadata": {"name": "nginx"}, "spec": {"controller": controller}});
+    let path = format!("{CLASSES}/nginx");
+    cluster
+        .call("POST", CLASSES, class("k8s.io/ingress-nginx"))
+        .await
+        .ok();
+    cluster.call("DELETE", CLASSES, Value::Null).await.ok();
+    let former = annotation(&cluster, SETTINGS, FORMER).await;
+    assert_eq!(
+        former,
+        json!({"nginx": {"controller": "k8s.io/ingress-nginx"}})
+    );
+    let made = cluster
+        .call(
+            "POST",
+            INGRESSES,
+            ingress("a", "nginx".into(), service("web")),
+        )
+        .await;
+    let told = warnings(&made).concat();
+    assert!(
+        told.contains("belonged to controller k8s.io/ingress-nginx"),
+        "{told}"
+    );
+
+    cluster
+        .call("POST", CLASSES, class("trireme.dev/ingress"))
+        .await
+        .ok();
+    cluster.call("DELETE", &path, Value::Null).await.ok();
+    assert_eq!(annotation(&cluster, SETTINGS, FORMER).await, json!({}));
+}
+
+#[tokio::test]
+async fn a_deleted_gateway_class_is_not_created_again() {
+    let cluster = Cluster::with(|config| config.mesh_gateways = true).await;
+    let path = "/apis/gateway.networking.k8s.io/v1/gatewayclasses/istio";
+    cluster.call("DELETE", path, Value::Null).await.ok();
+    cluster.api.ensure_bootstrap().await.unwrap();
+    cluster.get(path).await.refused(404, "NotFound", "");
+}
+
+#[tokio::test]
+async fn only_a_new_cluster_enforces_host_ownership() {
+    const MODE: &str = "mesh.trireme.io/host-ownership";
+    let cluster = Cluster::start().await;
+    assert_eq!(annotation(&cluster, SETTINGS, MODE).await, "Enforce");
+    let set = |name: &str, value: Value| {
+        let patch = json!({"metadata": {"annotations": {name: value}}});
+        cluster.patch(SETTINGS, "merge-patch+json", patch)
+    };
+    set(MODE, "on".into())
+        .await
+        .refused(422, "Invalid", "must be Enforce or Report");
+    let owners = "mesh.trireme.io/host-owners";
+    set(owners, "a.test".into())
+        .await
+        .refused(422, "Invalid", "is not HOST=NAMESPACE");
+    set(owners, "a.test=shop,\r\n*.b.test=bank".into())
+        .await
+        .ok();
+    // As an earlier release left it.
+    set(MODE, Value::Null).await.ok();
+    cluster.api.ensure_bootstrap().await.unwrap();
+    assert_eq!(annotation(&cluster, SETTINGS, MODE).await, Value::Null);
+}
+
+#[tokio::test]
+async fn admission_records_when_a_host_was_claimed() {
+    const CLAIMS: &str = "mesh.trireme.io/host-claims";
+    let cluster = Cluster::start().await;
+    let (a, b) = (format!("{INGRESSES}/a"), format!("{INGRESSES}/b"));
+    let forged = json!([{"host": "new.test", "revision": 1}]).to_string();
+    let mut first = for_hosts("a", &["old.test"]);
+    first["metadata"]["annotations"] = json!({CLAIMS: forged});
+    let created = version(&cluster.call("POST", INGRESSES, first).await.ok());
+    assert_eq!(annotation(&cluster, &a, CLAIMS).await, Value::Null);
+
+    let mut edited = for_hosts("a", &["old.test", "new.test"]);
+    edited["metadata"]["annotations"] = json!({CLAIMS: forged});
+    let added = version(&cluster.call("PUT", &a, edited.clone()).await.ok());
+    assert_eq!(
+        annotation(&cluster, &a, CLAIMS).await,
+        json!([{"host": "new.test"}])
+    );
+    let repeated = version(&cluster.call("PUT", &a, edited).await.ok());
+    assert_eq!(repeated, added, "a write without a change stays one");
+
+    let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}]}}});
+    cluster
+        .patch(&format!("{a}/status"), "merge-patch+json", status)
+        .await
+        .ok();
+    let claims = annotation(&cluster, &a, CLAIMS).await;
+    assert_eq!(claims, json!([{"host": "new.test", "revision": added}]));
+
+    // A replacement in the same namespace inherits both.
+    cluster
+        .call("POST", INGRESSES, for_hosts("b", &["old.test", "new.test"]))
+        .await
+        .ok();
+    let wanted =
+        json!([{"host": "new.test", "revision": added}, {"host": "old.test", "revision": created}]);
+    assert_eq!(annotation(&cluster, &b, CLAIMS).await, wanted);
+
+    let hosts: Vec<String> = (0..=4096).map(|it| format!("h{it}.test")).collect();
+    let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
+    let refused = cluster
+        .call("POST", INGRESSES, for_hosts("c", &hosts))
+        .await;
+    refused.refused(403, "Forbidden", "more than 4096");
 }

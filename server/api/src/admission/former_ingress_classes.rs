@@ -1,0 +1,109 @@
+//! Records the IngressClasses of other controllers when they are changed or deleted, so that the built-in gateway does
+//! not adopt their Ingresses. The record is committed in the same transaction: no server ever sees one without the other.
+
+use trireme_model::ingress::CONTROLLER;
+use trireme_model::ingress::classes::{
+    Assignment, Class, Classes, FORMER_CLASSES_ANNOTATION, former_classes,
+};
+use trireme_model::istio::host_ownership::{SETTINGS_NAMESPACE, ingress_class};
+use trireme_model::kinds::{DEFAULT_INGRESS_CLASS_ANNOTATION, INGRESS_CLASS, NAMESPACE};
+use trireme_model::status::Status;
+use trireme_model::{Value, meta};
+use trireme_state::Operation as Change;
+
+use super::InnerStage;
+use super::review::Review;
+use crate::store::{Store, Stored};
+
+/// An entry has at most 600 bytes, and all annotations of an object together at most 256 KiB.
+const MAX_FORMER_CLASSES: usize = 256;
+
+pub(super) struct FormerIngressClasses;
+
+fn class_of(object: &Value) -> Class {
+    let controller = object["spec"]["controller"].as_str();
+    Class {
+        controller: controller.unwrap_or_default().to_owned(),
+        is_default: meta::annotation(object, DEFAULT_INGRESS_CLASS_ANNOTATION) == Some("true"),
+    }
+}
+
+impl InnerStage for FormerIngressClasses {
+    fn name(&self) -> &'static str {
+        "FormerIngressClasses"
+    }
+
+    fn concerns(&self, review: &Review<'_>) -> bool {
+        review.kind() == INGRESS_CLASS && review.subresource().is_empty()
+    }
+
+    fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
+        let (store, key) = (&review.api().store, NAMESPACE.key("", SETTINGS_NAMESPACE));
+        let Some(stored) = store.read(&key)? else {
+            return Ok(());
+        };
+        let mut settings = stored.value()?;
+        let before = meta::annotation(&settings, FORMER_CLASSES_ANNOTATION);
+        let before = before.and_then(|it| former_classes(it).ok());
+        let before = before.unwrap_or_default();
+        let mut former = before.clone();
+        match review.old().map(class_of) {
+            Some(old) if old.controller != CONTROLLER => {
+                let entry = former.entry(review.name().to_owned()).or_default();
+                entry.controller = old.controller;
+                if old.is_default {
+                    entry.default_until = Some(review.api().now().as_second());
+                }
+            }
+            // An administrator hands the class over to the built-in gateway.
+            None if class_of(review.object()).controller == CONTROLLER => {
+                former.remove(review.name());
+            }
+            _ => {}
+        }
+        if former == before {
+            return Ok(());
+        }
+        if former.len() > MAX_FORMER_CLASSES.max(before.len()) {
+            let why = format!(
+                "{MAX_FORMER_CLASSES} former classes are recorded already: remove those that no Ingress names from \
+                 annotation {FORMER_CLASSES_ANNOTATION} of Namespace {SETTINGS_NAMESPACE}"
+            );
+            return Err(Status::forbidden(INGRESS_CLASS, review.name(), &why));
+        }
+        let written = serde_json::to_string(&former).map_err(|error| {
+            Status::internal(format!("failed to encode former IngressClasses: {error}"))
+        })?;
+        meta::set_annotation(&mut settings, FORMER_CLASSES_ANNOTATION, &written);
+        meta::clear_resource_version(&mut settings);
+        let value = store.encode(&settings)?;
+        review.expect(key.clone(), stored.mod_revision);
+        review.beside.success.push(Change::Put {
+            key: key.into(),
+            value,
+        });
+        Ok(())
+    }
+}
+
+/// Reads all IngressClasses, present and former.
+pub(super) fn read_classes(store: &Store) -> Result<Classes, Status> {
+    let mut classes = Classes::default();
+    for kv in store.read_prefix(&INGRESS_CLASS.prefix(None))?.0 {
+        let class = Stored::new(&kv).outline()?;
+        let name = meta::name(&class).to_owned();
+        classes.present.insert(name, class_of(&class));
+    }
+    if let Some(settings) = store.read_value(&NAMESPACE.key("", SETTINGS_NAMESPACE))?
+        && let Some(former) = meta::annotation(&settings, FORMER_CLASSES_ANNOTATION)
+    {
+        classes.former = former_classes(former).unwrap_or_default();
+    }
+    Ok(classes)
+}
+
+/// Returns the controller that is responsible for an Ingress.
+pub(super) fn assignment<'a>(classes: &'a Classes, ingress: &Value) -> Assignment<'a> {
+    let created = meta::creation_timestamp(ingress).parse().ok();
+    classes.assignment(ingress_class(ingress), created)
+}

@@ -1,0 +1,182 @@
+//! Host ownership: records when an object claimed each host, and validates the cluster's settings.
+//!
+//! Nothing is rejected for claiming another namespace's host. Configuration generation (`trireme-mesh`) enforces
+//! ownership, which also covers concurrent writes and objects that exist already.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use trireme_model::ingress::classes::{Assignment, FORMER_CLASSES_ANNOTATION, former_classes};
+use trireme_model::istio::host_ownership::{
+    CLAIMING_KINDS, CLAIMS_ANNOTATION, Claim, ENFORCE, MAX_CLAIMS, MODE_ANNOTATION,
+    OWNERS_ANNOTATION, REPORT, Record, SETTINGS_NAMESPACE, claims, ingress_class, owners, recorded,
+};
+use trireme_model::kinds::{INGRESS, NAMESPACE};
+use trireme_model::status::{FieldError, Status};
+use trireme_model::{Value, meta};
+
+use super::InnerStage;
+use super::difference::same;
+use super::former_ingress_classes::{assignment, read_classes};
+use super::review::{Operation, Review};
+use crate::store::Stored;
+
+/// Maintains [`CLAIMS_ANNOTATION`]. Whatever the request has in it is discarded.
+pub(super) struct HostClaims;
+
+impl InnerStage for HostClaims {
+    fn name(&self) -> &'static str {
+        "HostClaims"
+    }
+
+    fn concerns(&self, review: &Review<'_>) -> bool {
+        (review.creates() || review.operation() == Operation::Update)
+            && CLAIMING_KINDS.contains(&review.kind())
+    }
+
+    fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
+        let old = review.old;
+        let stored = old.and_then(|it| meta::annotation(it, CLAIMS_ANNOTATION));
+        set_claims(&mut review.object, stored);
+        if old.is_some_and(|old| same(&review.object, old)) {
+            return Ok(());
+        }
+        let mut known: BTreeMap<Claim, Option<u64>> = old
+            .map(|old| recorded(stored, meta::resource_version(old)))
+            .into_iter()
+            .flatten()
+            .map(|(claim, revision)| (claim, Some(revision)))
+            .collect();
+        let new = &review.object;
+        if old.is_none_or(|old| {
+            old["spec"] != new["spec"] || ingress_class(old) != ingress_class(new)
+        }) {
+            let wanted = claims(review.kind(), new).ok_or_else(|| {
+                let why =
+                    format!("it has more than {MAX_CLAIMS} pairs of host and gateway: split it");
+                Status::forbidden(review.kind(), review.name(), &why)
+            })?;
+            let before = old.and_then(|it| claims(review.kind(), it));
+            let added = &wanted - &before.unwrap_or_default();
+            let inherited = inherited(review, &added)?;
+            known.retain(|claim, _| wanted.contains(claim));
+            for claim in added {
+                let revision = inherited.get(&claim).copied();
+                if revision.is_some() || old.is_some() {
+                    known.insert(claim, revision);
+                }
+            }
+        }
+        let records = known.into_iter();
+        let records: Vec<Record> = records
+            .map(|(claim, revision)| Record { claim, revision })
+            .collect();
+        let written = serde_json::to_string(&records)
+            .map_err(|error| Status::internal(format!("failed to encode host claims: {error}")))?;
+        set_claims(
+            &mut review.object,
+            (!records.is_empty()).then_some(&written),
+        );
+        Ok(())
+    }
+}
+
+fn set_claims(object: &mut Value, value: Option<&str>) {
+    match value {
+        Some(value) => meta::set_annotation(object, CLAIMS_ANNOTATION, value),
+        None if meta::annotation(object, CLAIMS_ANNOTATION).is_some() => {
+            let mut annotations = meta::annotations(object);
+            annotations.remove(CLAIMS_ANNOTATION);
+            meta::set_annotations(object, &annotations);
+        }
+        None => {}
+    }
+}
+
+/// Returns the revisions at which the namespace first made these claims, so that it can replace an object without losing
+/// its hosts. Only a claim that has the same effect counts, or one of an Ingress that the built-in gateway serves:
+/// otherwise a claim that was never in effect could be used to take a host later.
+fn inherited(review: &Review<'_>, added: &BTreeSet<Claim>) -> Result<BTreeMap<Claim, u64>, Status> {
+    let mut found: BTreeMap<Claim, u64> = BTreeMap::new();
+    if added.is_empty() {
+        return Ok(found);
+    }
+    let store = &review.api().store;
+    let classes = read_classes(store)?;
+    // By host, target and listener; `None` stands for any.
+    let mut earliest: BTreeMap<(String, Option<String>, Option<String>), u64> = BTreeMap::new();
+    let kinds = BTreeSet::from([review.kind(), INGRESS]);
+    for kind in kinds {
+        for kv in store.read_prefix(&kind.prefix(Some(review.namespace())))?.0 {
+            let object = Stored::new(&kv).outline()?;
+            let annotation = meta::annotation(&object, CLAIMS_ANNOTATION);
+            let revisions = recorded(annotation, &kv.mod_revision.to_string());
+            let is_served = kind == INGRESS && assignment(&classes, &object) == Assignment::BuiltIn;
+            for claim in claims(kind, &object).unwrap_or_default() {
+                let revision = revisions.get(&claim).copied();
+                let revision = revision.unwrap_or(kv.create_revision);
+                let key = match is_served && claim.listener.is_empty() {
+                    true if claim.host != "*" || kind == review.kind() => (claim.host, None, None),
+                    false if kind == review.kind() => same_effect(&claim),
+                    _ => continue,
+                };
+                let known = earliest.entry(key).or_insert(revision);
+                *known = revision.min(*known);
+            }
+        }
+    }
+    for claim in added {
+        let keys = [(claim.host.clone(), None, None), same_effect(claim)];
+        let revision = keys.iter().filter_map(|key| earliest.get(key)).min();
+        found.extend(revision.map(|it| (claim.clone(), *it)));
+    }
+    Ok(found)
+}
+
+/// A Gateway's exact host is claimed on all ports at once; the effect of a wildcard depends on port and protocol.
+fn same_effect(claim: &Claim) -> (String, Option<String>, Option<String>) {
+    let listener = claim.host.starts_with('*').then(|| claim.listener.clone());
+    (claim.host.clone(), Some(claim.target.clone()), listener)
+}
+
+/// Rejects settings on Namespace `kube-system` that the servers could not read.
+pub(super) struct Settings;
+
+impl InnerStage for Settings {
+    fn name(&self) -> &'static str {
+        "HostOwnershipSettings"
+    }
+
+    fn concerns(&self, review: &Review<'_>) -> bool {
+        review.operation() == Operation::Update
+            && review.kind() == NAMESPACE
+            && review.name() == SETTINGS_NAMESPACE
+    }
+
+    fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
+        let mut errors = Vec::new();
+        let mut check = |name: &str, fault: &dyn Fn(&str) -> Option<String>| {
+            let Some(value) = meta::annotation(review.object(), name) else {
+                return;
+            };
+            let is_changed = review.old().and_then(|it| meta::annotation(it, name)) != Some(value);
+            if let Some(why) = fault(value).filter(|_| is_changed) {
+                let field = format!("metadata.annotations[{name}]");
+                errors.push(FieldError::invalid(field, value, why));
+            }
+        };
+        check(MODE_ANNOTATION, &|it| {
+            (it != ENFORCE && it != REPORT).then(|| format!("must be {ENFORCE} or {REPORT}"))
+        });
+        check(OWNERS_ANNOTATION, &|it| {
+            owners(it).err().map(|error| error.to_string())
+        });
+        check(FORMER_CLASSES_ANNOTATION, &|it| {
+            let error = former_classes(it).err()?;
+            Some(format!("must be a JSON object of IngressClasses: {error}"))
+        });
+        match errors.is_empty() {
+            true => Ok(()),
+            false => Err(Status::invalid(NAMESPACE, SETTINGS_NAMESPACE, errors)),
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! RBAC for Secrets that leave the server by another way than the API: the xDS server sends certificates to proxies.
+
+use futures_util::future::BoxFuture;
+use trireme_state::Revision;
+
+use crate::api::Api;
+use crate::authorize::Attributes;
+use crate::identity::Identity;
+
+impl Api {
+    /// Returns whether `identity` may `get` a Secret now.
+    pub fn may_get_secret(&self, identity: &Identity, namespace: &str, name: &str) -> bool {
+        let attributes = Attributes {
+            verb: "get",
+            resource: "secrets",
+            namespace: Some(namespace),
+            name,
+            ..Attributes::default()
+        };
+        self.authorizer.decide(identity, &attributes).allowed
+    }
+
+    /// Waits, for a second at most, until [`Api::may_get_secret`] reflects the roles and bindings at `revision`.
+    pub fn wait_for_rbac(&self, revision: Revision) -> BoxFuture<'_, ()> {
+        Box::pin(self.authorizer.settle(revision))
+    }
+}
