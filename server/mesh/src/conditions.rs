@@ -3,6 +3,7 @@
 
 mod addresses;
 mod gateways;
+mod ownership;
 mod policies;
 mod refusals;
 mod routing;
@@ -18,6 +19,7 @@ use crate::host;
 use crate::mesh::Mesh;
 use crate::service::Service;
 
+pub use ownership::warnings;
 pub(crate) use policies::policy_kind;
 pub use status::{CONTROLLER, Due, due, plan};
 
@@ -133,6 +135,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     found.extend(gateways::findings(mesh));
     found.extend(policies::findings(mesh));
     found.extend(refusals::findings(mesh));
+    found.extend(ownership::findings(mesh));
     found.sort();
     found
 }

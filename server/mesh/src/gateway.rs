@@ -3,6 +3,7 @@
 
 pub mod api;
 pub mod ingress;
+mod isolation;
 mod routes;
 mod tls;
 
@@ -10,10 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use trireme_model::istio::{self, ServerTlsMode};
+use trireme_model::kinds;
 
 use crate::authorization::{Door, guarded};
 use crate::host;
 use crate::listener::{Chain, Edge, Manager, Routes, http, manager, name, tls_inspector, weighted};
+use crate::ownership::{self, GatewayOwners, Source};
 use crate::proto::{core, listener as pb};
 use crate::protocol::{Protocol, Treatment};
 use crate::resource::Resource;
@@ -25,11 +28,18 @@ use crate::view::{View, selects};
 use crate::workload::Workload;
 use crate::{ObjectKey, reference};
 
+use isolation::Receiver;
+
 pub use routes::{route_names, routes};
 pub use tls::{downstream, secret_name};
 
 /// A server of a Gateway on a port of the workload.
 pub struct Server {
+    /// The Gateway; for the servers of Ingresses, the first Ingress that needs it.
+    pub source: Source,
+    /// Address and port of the workload.
+    pub bind: String,
+    pub port: u32,
     /// `namespace/name` of the Gateway.
     pub gateway: String,
     /// Of the one object that it comes from.
@@ -45,6 +55,57 @@ pub struct Server {
     pub certificate: Option<ObjectKey>,
     /// Of the Gateway API: the Gateway, and which of its listeners.
     pub listener: Option<(ObjectKey, usize)>,
+}
+
+/// What a server tells its clients' hosts apart by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Traffic {
+    /// The `Host` header.
+    Http,
+    /// SNI.
+    Tls,
+    /// Nothing.
+    Tcp,
+}
+
+impl Server {
+    pub fn traffic(&self) -> Traffic {
+        if self.protocol.treatment() == Treatment::Http {
+            Traffic::Http
+        } else if self.protocol.is_tls() && self.server.tls.is_some() {
+            Traffic::Tls
+        } else {
+            Traffic::Tcp
+        }
+    }
+
+    pub fn passes_tls(&self) -> bool {
+        passes_tls(&self.server)
+    }
+
+    pub fn has_http_routes(&self) -> bool {
+        self.traffic() == Traffic::Http
+            || (self.protocol == Protocol::Https && terminates_tls(&self.server))
+    }
+
+    /// Returns whether the server by itself affects the traffic for one of its hosts. A wildcard for plain HTTP or TLS
+    /// passthrough only says which routes may attach.
+    pub fn occupies(&self, host: &str) -> bool {
+        !host::is_wildcard(host)
+            || match self.traffic() {
+                Traffic::Http => self.server.tls.as_ref().is_some_and(|it| it.https_redirect),
+                Traffic::Tls => !self.passes_tls(),
+                Traffic::Tcp => true,
+            }
+    }
+
+    /// Returns the hosts whose connections a TCP route on this server receives.
+    pub fn connection_hosts(&self) -> Vec<&str> {
+        match self.traffic() {
+            Traffic::Tls => self.hosts.iter().map(|(_, host)| host.as_str()).collect(),
+            Traffic::Http | Traffic::Tcp => vec!["*"],
+        }
+    }
 }
 
 /// Servers by address and port of the workload.
@@ -64,27 +125,30 @@ pub fn selecting<'a>(view: &'a View, workload: &Workload) -> Vec<&'a Arc<istio::
     gateways
 }
 
-/// Names of the Secrets that they need.
-pub fn credentials(view: &View, workload: &Workload) -> BTreeSet<String> {
-    let servers = selecting(view, workload)
-        .into_iter()
-        .flat_map(|it| &it.spec.servers);
-    servers
-        .filter_map(|server| server.tls.as_ref())
-        .flat_map(|tls| tls.credential_names.iter().chain([&tls.credential_name]))
-        .filter(|name| !name.is_empty())
-        .cloned()
-        .collect()
-}
-
-/// Secrets whose certificates are shown for Ingresses and listeners.
-pub fn certificates(view: &View, workload: &Workload) -> BTreeSet<ObjectKey> {
-    let servers = servers(view, workload).into_values().flatten();
-    servers.filter_map(|it| it.certificate).collect()
+/// Returns one workload for each distinct gateway of the cluster, whether or not it has pods yet.
+pub fn workloads(view: &View) -> Vec<Workload> {
+    let selectors: BTreeSet<_> = view.gateways.values().map(|it| &it.spec.selector).collect();
+    let pods = view.pods.values().filter(|pod| {
+        pod.gateway
+            || selectors
+                .iter()
+                .any(|it| !it.is_empty() && selects(it, &pod.labels))
+    });
+    let mut all: Vec<Workload> = pods
+        .map(|pod| Workload {
+            name: pod.name.clone(),
+            ..Workload::router(&pod.namespace, pod.labels.clone())
+        })
+        .collect();
+    all.extend(ingress::workload(view));
+    all.extend(api::workloads(view));
+    let mut seen = BTreeSet::new();
+    all.retain(|it| seen.insert((it.namespace.clone(), it.labels.clone())));
+    all
 }
 
 /// Ports of the workload behind a port of its services; without a service the port itself.
-fn workload_ports(view: &View, workload: &Workload, number: u32) -> Vec<u32> {
+pub fn workload_ports(view: &View, workload: &Workload, number: u32) -> Vec<u32> {
     let pod = view.pods.get(&workload.key());
     let services = view
         .registry
@@ -106,7 +170,26 @@ fn workload_ports(view: &View, workload: &Workload, number: u32) -> Vec<u32> {
 
 /// All servers of a workload. Of two that cannot share a port the older has it.
 pub fn servers(view: &View, workload: &Workload) -> Servers {
+    let owners = ownership::enforced(view, workload);
+    let add = |servers: &mut Servers, all: Vec<Server>| {
+        for one in all.into_iter().filter_map(|it| owners.restrict(view, it)) {
+            share(
+                view,
+                servers.entry((one.bind.clone(), one.port)).or_default(),
+                one,
+            );
+        }
+    };
     let mut servers = Servers::new();
+    add(&mut servers, istio_servers(view, workload));
+    ingress::add_servers(view, workload, &owners, &mut servers);
+    add(&mut servers, api::servers(view, workload));
+    servers
+}
+
+/// Returns the servers that Istio's Gateways ask of a workload, before conflicts are resolved.
+pub fn istio_servers(view: &View, workload: &Workload) -> Vec<Server> {
+    let mut servers = Vec::new();
     for gateway in selecting(view, workload) {
         let key = ObjectKey::of(&gateway.metadata);
         for server in &gateway.spec.servers {
@@ -117,8 +200,10 @@ pub fn servers(view: &View, workload: &Workload) -> Servers {
                 bind => bind.to_owned(),
             };
             for target in workload_ports(view, workload, port.number) {
-                let on_port = servers.entry((bind.clone(), target)).or_default();
-                let one = Server {
+                servers.push(Server {
+                    source: Source::of(kinds::GATEWAY, &gateway.metadata),
+                    bind: bind.clone(),
+                    port: target,
                     gateway: key.to_string(),
                     reference: Some(reference("Gateway", &key)),
                     hosts: hosts(server, &key.namespace),
@@ -128,18 +213,25 @@ pub fn servers(view: &View, workload: &Workload) -> Servers {
                     server: server.clone(),
                     certificate: None,
                     listener: None,
-                };
-                share(on_port, one);
+                });
             }
         }
     }
-    ingress::add_servers(view, workload, &mut servers);
-    api::add_servers(view, workload, &mut servers);
     servers
 }
 
-fn share(on_port: &mut Vec<Server>, one: Server) {
-    if on_port.iter().all(|other| can_share(other, &one)) {
+fn share(view: &View, on_port: &mut Vec<Server>, one: Server) {
+    // A passthrough wildcard claims no host, so it must not displace another namespace's server.
+    let is_independent = |other: &Server| {
+        view.ownership.is_enforced
+            && other.source.key.namespace != one.source.key.namespace
+            && [other, &one].iter().all(|it| it.traffic() == Traffic::Tls)
+            && (other.passes_tls() || one.passes_tls())
+    };
+    if on_port
+        .iter()
+        .all(|other| can_share(other, &one) || is_independent(other))
+    {
         on_port.push(one);
     }
 }
@@ -259,29 +351,25 @@ pub fn listeners(
     scope: &Scope,
     workload: &Workload,
 ) -> Vec<Resource> {
+    let owners = ownership::enforced(view, workload);
     let mut listeners = Vec::new();
     for ((bind, port), servers) in servers(view, workload) {
-        let mut chains: Vec<Chain> = Vec::new();
         let mut metadata = None;
         if let [only] = servers.as_slice()
             && let Some(reference) = &only.reference
         {
             trireme_xds::metadata::set_object(&mut metadata, reference);
         }
-        for server in &servers {
-            for chain in chains_of(view, index, scope, workload, server, &bind, port) {
-                if !chains.iter().any(|known| known.conflicts(&chain)) {
-                    chains.push(chain);
-                }
-            }
-        }
+        let candidates: Vec<(Receiver, Chain)> = servers
+            .iter()
+            .flat_map(|server| chains_of(view, index, scope, workload, server, &owners))
+            .collect();
+        let tls = servers.iter().any(|it| it.traffic() == Traffic::Tls);
+        let chains = isolation::chains(view, &owners, port, tls, &candidates);
         if chains.is_empty() {
             // Nothing that could be done with a connection.
             continue;
         }
-        let tls = servers
-            .iter()
-            .any(|it| it.server.tls.is_some() && it.protocol.is_tls());
         let mut listener = pb::Listener {
             name: name(&bind, port),
             address: Some(crate::proto::address(&bind, port)),
@@ -304,9 +392,13 @@ fn chains_of(
     scope: &Scope,
     workload: &Workload,
     server: &Server,
-    bind: &str,
-    port: u32,
-) -> Vec<Chain> {
+    owners: &GatewayOwners,
+) -> Vec<(Receiver, Chain)> {
+    let (bind, port) = (server.bind.as_str(), server.port);
+    let receiver = match server.gateway.as_str() {
+        ingress::NAME => Receiver::Ingresses,
+        _ => Receiver::Gateway(server.source.key.namespace.clone()),
+    };
     let mut metadata = None;
     if let Some(reference) = &server.reference {
         trireme_xds::metadata::set_object(&mut metadata, reference);
@@ -326,10 +418,11 @@ fn chains_of(
         vec![http(&manager)]
     };
     if server.protocol.treatment() == Treatment::Http {
-        return vec![Chain {
+        let chain = Chain {
             filters: with_manager(format!("outbound_{}", name(bind, port))),
             ..Chain::default()
-        }];
+        };
+        return vec![(receiver, chain)];
     }
     let gateways = BTreeSet::from([server.gateway.clone()]);
     let context = Context {
@@ -341,10 +434,10 @@ fn chains_of(
         tls: server.server.tls.is_some(),
     };
     if server.listener.is_some() && server.protocol == Protocol::Tls {
-        return api::chains(&context, server);
+        return api::chains(&context, server, owners);
     }
     if passes_tls(&server.server) {
-        return by_server_name(&context, index, server);
+        return by_server_name(&context, index, server, owners);
     }
     let transport_socket = match (&server.certificate, &server.server.tls) {
         (Some(secret), _) => Some(tls::showing(secret, true)),
@@ -357,7 +450,7 @@ fn chains_of(
         (None, None) => None,
     };
     if server.protocol == Protocol::Https && terminates_tls(&server.server) {
-        return vec![Chain {
+        let chain = Chain {
             server_names: names,
             filters: with_manager(match server.server.name.as_str() {
                 "" => format!("outbound_{}", name(bind, port)),
@@ -366,14 +459,15 @@ fn chains_of(
             metadata,
             transport_socket,
             ..Chain::default()
-        }];
+        };
+        return vec![(receiver, chain)];
     }
-    let Some((routing, filter)) = tcp_route(&context, index, server) else {
+    let Some((routing, filter)) = tcp_route(&context, index, server, owners) else {
         return Vec::new();
     };
     let mut metadata = None;
     trireme_xds::metadata::set_object(&mut metadata, &routing.reference);
-    vec![Chain {
+    let chain = Chain {
         server_names: match transport_socket.is_some() {
             true => names,
             false => Vec::new(),
@@ -382,7 +476,8 @@ fn chains_of(
         metadata,
         transport_socket,
         ..Chain::default()
-    }]
+    };
+    vec![(Receiver::Route(routing.key.namespace.clone()), chain)]
 }
 
 /// The first TCP route that is for this server.
@@ -390,8 +485,14 @@ fn tcp_route<'a>(
     context: &Context<'_>,
     index: &'a RoutingIndex,
     server: &Server,
+    owners: &GatewayOwners,
 ) -> Option<(&'a Arc<Routing>, pb::Filter)> {
     for routing in routings(index, server, context.workload) {
+        let permits =
+            |host| owners.permits(context.view, &routing.key.namespace, host, server.port);
+        if !server.connection_hosts().into_iter().all(permits) {
+            continue;
+        }
         for route in routing.spec.tcp.iter().filter(|it| !it.route.is_empty()) {
             let mut matches = route.r#match.iter();
             let meant = route.r#match.is_empty()
@@ -408,21 +509,34 @@ fn tcp_route<'a>(
     None
 }
 
-fn by_server_name(context: &Context<'_>, index: &RoutingIndex, server: &Server) -> Vec<Chain> {
+fn by_server_name(
+    context: &Context<'_>,
+    index: &RoutingIndex,
+    server: &Server,
+    owners: &GatewayOwners,
+) -> Vec<(Receiver, Chain)> {
     let mut chains = Vec::new();
     for routing in routings(index, server, context.workload) {
         for route in routing.spec.tls.iter().filter(|it| !it.route.is_empty()) {
             for matched in &route.r#match {
                 let meant = (matched.port == 0 || matched.port == server.number)
                     && (matched.gateways.is_empty() || matched.gateways.contains(&server.gateway));
-                if !meant {
+                let namespace = &routing.key.namespace;
+                let permits =
+                    |name: &str| owners.permits(context.view, namespace, name, server.port);
+                let mut server_names = matched.sni_hosts.clone();
+                server_names.retain(|name| permits(name));
+                // A chain without names matches all.
+                let is_denied =
+                    server_names.is_empty() && !(matched.sni_hosts.is_empty() && permits("*"));
+                if !meant || is_denied {
                     continue;
                 }
                 let prefix = format!("{}.{}", routing.key.name, routing.key.namespace);
                 let mut metadata = None;
                 trireme_xds::metadata::set_object(&mut metadata, &routing.reference);
-                chains.push(Chain {
-                    server_names: matched.sni_hosts.clone(),
+                let chain = Chain {
+                    server_names,
                     filters: guarded(
                         context.view,
                         context.workload,
@@ -431,7 +545,8 @@ fn by_server_name(context: &Context<'_>, index: &RoutingIndex, server: &Server) 
                     ),
                     metadata,
                     ..Chain::default()
-                });
+                };
+                chains.push((Receiver::Route(namespace.clone()), chain));
             }
         }
     }

@@ -10,6 +10,7 @@
 //! - an endpoint's change costs what its service's endpoints cost, however many services there are;
 //! - no resource names a cluster that is not there, unless an object does;
 //! - what a proxy would refuse is left out or closed, and holds up nothing beside it;
+//! - where host ownership is enforced, no namespace's objects receive the traffic for another namespace's hosts;
 //! - every route, cluster and virtual host that an object caused names it in its metadata.
 //!
 //! Not here, on purpose: streams, subscriptions and acknowledgements (server/xds), reading configuration back (xds),
@@ -35,6 +36,7 @@ mod listener;
 mod locality;
 mod mesh;
 pub mod mutual;
+mod ownership;
 mod proto;
 mod protocol;
 mod provider;

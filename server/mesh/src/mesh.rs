@@ -18,6 +18,7 @@ use crate::resource::{Resource, Subscription};
 use crate::routing::RoutingIndex;
 use crate::rules::RuleIndex;
 use crate::scope::{Made, Scope, ScopeKey};
+use crate::secret::Requester;
 use crate::service::Service;
 use crate::sight::{Scopes, Sight};
 use crate::stale::{Affected, Stale, Types};
@@ -114,6 +115,8 @@ impl Mesh {
                 workload.locality = locality_of(&self.view, pod);
             }
             workload.node_name.clone_from(&pod.node);
+            workload.workload_name.clone_from(&pod.workload);
+            workload.service_account.clone_from(&pod.service_account);
         } else if workload.locality.is_unknown()
             && let Some(known) = self.view.localities.get(&workload.node_name)
         {
@@ -163,7 +166,8 @@ impl Mesh {
     }
 
     /// The resources of a kind that a workload should have, of those subscribed to. A name that means nothing to it
-    /// is left out, except routes: an unknown one is there and empty, as Envoy waits for it.
+    /// is left out, except routes: an unknown one is there and empty, as Envoy waits for it. Secrets are not authorized
+    /// here: what is sent to a client comes from [`Mesh::secrets`].
     pub fn generate(&self, workload: &Workload, kind: Kind, names: &Subscription) -> Vec<Resource> {
         let scope = self.scope(workload);
         let mut resources = match kind {
@@ -171,10 +175,32 @@ impl Mesh {
             Kind::Listener => self.listeners(&scope, workload),
             Kind::Route => return self.routes(&scope, workload, names),
             Kind::Endpoint => return self.endpoints(&scope, workload, names),
-            Kind::Secret => return secret::secrets(&self.view, &scope, workload, names),
+            Kind::Secret => {
+                let administrator = Requester {
+                    is_pod: false,
+                    may_read: &|_| true,
+                };
+                return self.secrets(workload, names, &administrator);
+            }
         };
         resources.retain(|resource| names.contains(&resource.name));
         resources
+    }
+
+    /// Returns the Secrets that a workload's configuration names and that the requester may have.
+    pub fn secrets(
+        &self,
+        workload: &Workload,
+        names: &Subscription,
+        requester: &Requester<'_>,
+    ) -> Vec<Resource> {
+        secret::secrets(
+            &self.view,
+            &self.scope(workload),
+            workload,
+            names,
+            requester,
+        )
     }
 
     /// What of a change concerns a workload. `sight` is what its scope had when it was last asked for.
@@ -371,6 +397,7 @@ fn first() -> ScopeKey {
         sidecar: None,
         labels: BTreeMap::new(),
         families: Families::Ipv4,
+        is_pod: false,
     }
 }
 

@@ -6,9 +6,11 @@ use trireme_model::istio::Duration;
 
 use crate::cluster;
 use crate::mesh_config::Provider;
+use crate::ownership;
 use crate::proto::{core, duration};
 use crate::service::Service;
 use crate::view::View;
+use crate::workload::Role;
 
 /// A provider whose service is there.
 pub struct Callee<'a> {
@@ -19,7 +21,12 @@ pub struct Callee<'a> {
 impl<'a> Callee<'a> {
     pub fn of(view: &'a View, provider: &Provider) -> Option<Callee<'a>> {
         let (host, port) = provider.service()?;
-        let mut named = view.registry.of_host(host).iter();
+        let root = &view.mesh.root_namespace;
+        let named = view.registry.of_host(host).iter();
+        // The mesh's options may name the namespace; otherwise only the host's owner can provide it.
+        let mut named = named.filter(|it| {
+            provider.namespace().is_some() || ownership::is_visible(view, it, root, Role::Router)
+        });
         let service =
             named.find(|it| provider.namespace().is_none_or(|only| it.namespace == only))?;
         service.port(port).map(|_| Callee { service, port })

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use crate::cluster::{BLACK_HOLE, PASSTHROUGH};
 use crate::host;
+use crate::ownership;
 use crate::proto::{boolean, core, no_timeout, route as pb, uint};
 use crate::protocol::Protocol;
 use crate::routing::{MESH_GATEWAY, Routing};
@@ -179,7 +180,7 @@ fn groups(
         })
         .collect();
     let mut chosen: BTreeMap<usize, Vec<&str>> = BTreeMap::new();
-    for (host, index) in choose(&egress.routings, &on_port) {
+    for (host, index) in choose(view, &workload.namespace, &egress.routings, &on_port) {
         chosen.entry(index).or_default().push(host);
     }
     let gateways = BTreeSet::from([MESH_GATEWAY.to_owned()]);
@@ -201,6 +202,9 @@ fn groups(
             .filter(|name| match host::is_wildcard(name) {
                 true => !on_port.keys().any(|host| host::covers(name, host)),
                 false => !on_port.contains_key(name.as_str()),
+            })
+            .filter(|name| {
+                ownership::may_route(view, &routing.key.namespace, &workload.namespace, name)
             })
             .cloned()
             .collect();
@@ -247,8 +251,10 @@ fn groups(
 }
 
 /// For each host the VirtualService that counts: one that names it before one that means it by a wildcard, the more
-/// specific wildcard before the less, the older before the younger.
+/// specific wildcard before the less, the older before the younger. Host ownership goes before all of that.
 fn choose<'a>(
+    view: &View,
+    client: &str,
     routings: &[Arc<Routing>],
     on_port: &BTreeMap<&'a str, (&Arc<Service>, &Port)>,
 ) -> BTreeMap<&'a str, usize> {
@@ -270,7 +276,16 @@ fn choose<'a>(
                 }
             };
             for host in meant {
-                let better = chosen.get(host).is_none_or(|(known, _)| {
+                if !ownership::may_route(view, &routing.key.namespace, client, host) {
+                    continue;
+                }
+                let better = chosen.get(host).is_none_or(|(known, rival)| {
+                    let is_own = routing.key.namespace == client;
+                    if is_own != (routings[*rival].key.namespace == client)
+                        && ownership::prefers_own_route(view, client, host)
+                    {
+                        return is_own;
+                    }
                     host::by_specificity(name, known) == std::cmp::Ordering::Less
                 });
                 if better {

@@ -151,7 +151,7 @@ fn ready(view: &View, object: &istio::VirtualService) -> Routing {
 }
 
 /// `name` is a Gateway beside the VirtualService.
-fn complete_gateways(gateways: &mut [String], namespace: &str) {
+pub(crate) fn complete_gateways(gateways: &mut [String], namespace: &str) {
     for gateway in gateways {
         if gateway != MESH_GATEWAY && !gateway.contains('/') {
             *gateway = format!("{namespace}/{gateway}");

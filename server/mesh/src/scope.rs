@@ -9,6 +9,7 @@ use trireme_model::istio::{self, OutboundTrafficMode};
 
 use crate::family::Families;
 use crate::host;
+use crate::ownership;
 use crate::protocol::Protocol;
 use crate::provider::Callee;
 use crate::resource::Resource;
@@ -32,6 +33,8 @@ pub struct ScopeKey {
     /// Empty unless some object looks at them.
     pub labels: BTreeMap<String, String>,
     pub families: Families,
+    /// A client outside a pod describes itself, so nothing that is generated for it is reused for pods.
+    pub is_pod: bool,
 }
 
 /// One of a Sidecar's egress listeners, or the one that stands for all.
@@ -91,6 +94,7 @@ impl Scope {
                 sidecar: None,
                 labels: BTreeMap::new(),
                 families: Families::default(),
+                is_pod: false,
             },
             egress: Vec::new(),
             services: Arc::default(),
@@ -167,6 +171,7 @@ impl Scope {
         ScopeKey {
             role: workload.role,
             families: Families::of(view, workload),
+            is_pod: view.pods.contains_key(&workload.key()),
             namespace: workload.namespace.clone(),
             sidecar: sidecar_of(view, workload).map(|it| ObjectKey::of(&it.metadata)),
             labels: match looks_at_labels {
@@ -185,7 +190,11 @@ impl Scope {
     ) -> Scope {
         let sidecar = key.sidecar.as_ref().and_then(|it| view.sidecars.get(it));
         let namespace = workload.namespace.as_str();
-        let visible = Visible { view, namespace };
+        let visible = Visible {
+            view,
+            namespace,
+            role: key.role,
+        };
         let mine: Vec<Arc<Routing>> = routings
             .of_gateway(MESH_GATEWAY)
             .iter()
@@ -275,15 +284,26 @@ impl Scope {
 struct Visible<'a> {
     view: &'a View,
     namespace: &'a str,
+    role: Role,
 }
 
 impl<'a> Visible<'a> {
     fn get(self, host: &str) -> Option<&'a Arc<Service>> {
-        self.view.registry.visible(host, self.namespace)
+        let registry = &self.view.registry;
+        registry.visible_if(host, self.namespace, |it| self.is_permitted(it))
+    }
+
+    fn is_permitted(self, service: &Service) -> bool {
+        ownership::is_visible(self.view, service, self.namespace, self.role)
+    }
+
+    fn iter(self) -> impl Iterator<Item = (&'a String, &'a Arc<Service>)> {
+        let registry = &self.view.registry;
+        registry.all_visible(self.namespace, move |it| self.is_permitted(it))
     }
 
     fn all(self) -> BTreeMap<String, Arc<Service>> {
-        let all = self.view.registry.all_visible(self.namespace);
+        let all = self.iter();
         all.map(|(host, service)| (host.clone(), service.clone()))
             .collect()
     }
@@ -360,7 +380,9 @@ fn narrowed(
     visible: Visible<'_>,
     routings: &[Arc<Routing>],
 ) -> Egress {
-    let Visible { view, namespace } = visible;
+    let Visible {
+        view, namespace, ..
+    } = visible;
     let patterns: Vec<(&str, String)> = listener
         .hosts
         .iter()
@@ -381,13 +403,15 @@ fn narrowed(
         // Another namespace's service of that name may be the one that is asked for.
         let candidates = view.registry.of_host(name).iter();
         let picked = [service].into_iter().chain(candidates);
-        let mut picked = picked.filter(|it| it.visibility.includes(namespace) && picks(it));
+        let mut picked = picked.filter(|it| {
+            it.visibility.includes(namespace) && picks(it) && visible.is_permitted(it)
+        });
         if let Some(service) = picked.next() {
             services.insert(name.clone(), service.clone());
         }
     };
     if patterns.iter().any(|(_, name)| host::is_wildcard(name)) {
-        for (name, service) in view.registry.all_visible(namespace) {
+        for (name, service) in visible.iter() {
             pick(name, service);
         }
     } else {

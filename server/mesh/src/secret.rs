@@ -1,6 +1,6 @@
 //! Certificates that a workload may ask for: those which its own configuration names, and no others.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ObjectKey;
 use crate::cluster::transport::SECRET_PREFIX;
@@ -15,24 +15,77 @@ use crate::workload::{Role, Workload};
 /// What a Secret with authorities alone is called beside the one with the certificate.
 pub const AUTHORITY_SUFFIX: &str = "-cacert";
 
-/// The Secrets lie in the workload's own namespace, and for Ingresses beside them.
+/// The authenticated client of an xDS stream.
+pub struct Requester<'a> {
+    /// Its token is bound to the workload's pod. Otherwise its labels and role are only its own claims.
+    pub is_pod: bool,
+    /// Returns whether RBAC lets it `get` a Secret.
+    pub may_read: &'a dyn Fn(&ObjectKey) -> bool,
+}
+
+/// The Secrets lie in the workload's own namespace, and for Ingresses beside them. A private key goes to a requester that
+/// may read its Secret, or to the gateway pod that serves it.
 pub fn secrets(
     view: &View,
     scope: &Scope,
     workload: &Workload,
     names: &Subscription,
+    requester: &Requester<'_>,
 ) -> Vec<Resource> {
-    let allowed = referenced(view, scope, workload);
-    let wanted = allowed.iter().filter(|name| names.contains(name));
-    let beside = wanted.filter_map(|name| {
-        let plain = name.strip_prefix(SECRET_PREFIX)?;
-        let secret = find(view, &workload.namespace, name, plain)?;
-        Some(Resource::new(name.clone(), &secret))
-    });
-    let shown = gateway::certificates(view, workload).into_iter();
-    let shown = shown.filter_map(|key| {
-        let name = gateway::secret_name(&key);
-        let shown = view.certificate(&key).filter(|_| names.contains(&name))?;
+    let pod = view.pods.get(&workload.key()).filter(|_| requester.is_pod);
+    let is_router = workload.role == Role::Router;
+    let is_gateway = is_router && pod.is_some_and(|it| it.gateway);
+    // A pod with another proxy, such as a stock Envoy, counts where its own namespace has chosen it as a gateway.
+    let can_be_gateway = is_gateway || (is_router && pod.is_some_and(|it| !it.sidecar));
+    let servers = match is_router {
+        true => gateway::servers(view, workload)
+            .into_values()
+            .flatten()
+            .collect(),
+        false => Vec::new(),
+    };
+    // Whether the requester serves the Secret of each name.
+    let mut referenced: BTreeMap<&str, bool> = BTreeMap::new();
+    for server in &servers {
+        let key = &server.source.key;
+        let is_chosen = key.namespace == workload.namespace
+            && view
+                .gateways
+                .get(key)
+                .is_some_and(|it| !it.spec.selector.is_empty());
+        let tls = server.server.tls.iter();
+        for name in tls.flat_map(|it| it.credential_names.iter().chain([&it.credential_name])) {
+            *referenced.entry(name).or_default() |= is_gateway || (can_be_gateway && is_chosen);
+        }
+    }
+    for name in client_credentials(scope, workload) {
+        *referenced.entry(name).or_default() |= is_gateway;
+    }
+    let mut beside = BTreeMap::new();
+    for (written, is_served) in referenced.into_iter().filter(|(it, _)| !it.is_empty()) {
+        let base = written.strip_prefix(SECRET_PREFIX).unwrap_or(written);
+        for plain in [base.to_owned(), format!("{base}{AUTHORITY_SUFFIX}")] {
+            let name = format!("{SECRET_PREFIX}{plain}");
+            if names.contains(&name)
+                && let Some((key, secret)) = find(view, &workload.namespace, &name, &plain)
+            {
+                // A CA bundle contains no key.
+                let is_public = pod.is_some() && plain.ends_with(AUTHORITY_SUFFIX);
+                if is_served || is_public || (requester.may_read)(&key) {
+                    beside.insert(name.clone(), Resource::new(name, &secret));
+                }
+            }
+        }
+    }
+    let beside = beside.into_values();
+    let shown: BTreeSet<&ObjectKey> = servers
+        .iter()
+        .filter_map(|it| it.certificate.as_ref())
+        .collect();
+    let shown = shown.into_iter().filter_map(|key| {
+        let name = gateway::secret_name(key);
+        let is_sent = names.contains(&name) && (can_be_gateway || (requester.may_read)(key));
+        let shown = view.certificate(key).filter(|_| is_sent)?;
         let secret = tls::Secret {
             name: name.clone(),
             r#type: Some(tls::secret::Type::TlsCertificate(certificate(shown))),
@@ -70,21 +123,9 @@ pub fn own(certificate: &[u8], private_key: &[u8]) -> Resource {
     Resource::new(mutual::OWN, &secret)
 }
 
-/// The names in the workload's configuration.
-fn referenced(view: &View, scope: &Scope, workload: &Workload) -> BTreeSet<String> {
+/// Returns the `credentialName`s of the workload's DestinationRules.
+fn client_credentials<'a>(scope: &'a Scope, workload: &Workload) -> BTreeSet<&'a str> {
     let mut names = BTreeSet::new();
-    let mut both = |name: &str| {
-        let name = name.strip_prefix(SECRET_PREFIX).unwrap_or(name);
-        if !name.is_empty() {
-            names.insert(format!("{SECRET_PREFIX}{name}"));
-            names.insert(format!("{SECRET_PREFIX}{name}{AUTHORITY_SUFFIX}"));
-        }
-    };
-    if workload.role == Role::Router {
-        for name in gateway::credentials(view, workload) {
-            both(&name);
-        }
-    }
     for rule in scope.rules.values() {
         if workload.role != Role::Router && rule.selector.is_empty() {
             continue;
@@ -99,30 +140,36 @@ fn referenced(view: &View, scope: &Scope, workload: &Workload) -> BTreeSet<Strin
                 .iter()
                 .filter_map(|it| it.tls.as_ref());
             for settings in policy.tls.iter().chain(of_ports) {
-                both(&settings.credential_name);
+                names.insert(settings.credential_name.as_str());
             }
         }
     }
     names
 }
 
-fn find(view: &View, namespace: &str, name: &str, plain: &str) -> Option<tls::Secret> {
+/// Returns the resource of a name, and the Secret that it comes from.
+fn find(view: &View, namespace: &str, name: &str, plain: &str) -> Option<(ObjectKey, tls::Secret)> {
     use tls::secret::Type;
-    let of = |name: &str| view.credentials.get(&ObjectKey::new(namespace, name));
-    let content = match plain.strip_suffix(AUTHORITY_SUFFIX) {
-        Some(base) => {
-            let own = of(plain).filter(|it| !it.authorities.is_empty());
-            let beside = || of(base).filter(|it| !it.authorities.is_empty());
-            Type::ValidationContext(authorities(own.or_else(beside)?))
-        }
-        None => Type::TlsCertificate(certificate(
-            of(plain).filter(|it| !it.certificate.is_empty())?,
-        )),
+    let of = |name: &str| {
+        view.credentials
+            .get_key_value(&ObjectKey::new(namespace, name))
     };
-    Some(tls::Secret {
+    let (key, content) = match plain.strip_suffix(AUTHORITY_SUFFIX) {
+        Some(base) => {
+            let mut both = [plain, base].into_iter().filter_map(of);
+            let (key, found) = both.find(|(_, it)| !it.authorities.is_empty())?;
+            (key, Type::ValidationContext(authorities(found)))
+        }
+        None => {
+            let (key, found) = of(plain).filter(|(_, it)| !it.certificate.is_empty())?;
+            (key, Type::TlsCertificate(certificate(found)))
+        }
+    };
+    let secret = tls::Secret {
         name: name.to_owned(),
         r#type: Some(content),
-    })
+    };
+    Some((key.clone(), secret))
 }
 
 fn bytes(content: &[u8]) -> core::DataSource {

@@ -3,6 +3,7 @@
 mod authority;
 mod gateways;
 mod ingress;
+mod ownership;
 mod pod;
 mod policies;
 mod registry;
@@ -16,20 +17,24 @@ use k8s_openapi::api::discovery::v1 as discovery;
 use k8s_openapi::api::networking::v1 as networking;
 use serde_json::Value;
 use trireme_decide::{Change, ObjectKey};
+use trireme_model::ingress::classes::Classes;
 use trireme_model::istio::{former, gateway_api};
 use trireme_model::kinds::{self, Kind};
+use trireme_model::range::Range;
 use trireme_model::{istio, typed};
 
 use crate::keys::Fetched;
 use crate::locality::Locality;
 use crate::mesh_config::{self, MeshConfig};
 use crate::mutual;
+use crate::ownership::{Cache, Settings, Source};
 use crate::service::{Origin, Service};
 use crate::stale::{Stale, Types};
 
 pub use authority::{AUTHORITY_SECRET, Authority, BROUGHT_SECRET, IN_USE};
 pub use gateways::{GatewayApi, MADE_FOR};
 pub use ingress::{ENTRANCE, is_entrance};
+pub use ownership::address_range;
 pub use pod::{Pod, canonical};
 pub use policies::in_namespace;
 pub use registry::{Registry, selects};
@@ -88,8 +93,7 @@ pub struct View {
     /// Headless Services all of whose endpoints take mutual TLS.
     secured_headless: BTreeSet<ObjectKey>,
     pub ingresses: Typed<networking::Ingress>,
-    /// The controller of each.
-    pub ingress_classes: BTreeMap<String, String>,
+    pub ingress_classes: Classes,
     /// Where Ingresses are reached.
     pub entrance: Vec<networking::IngressLoadBalancerIngress>,
     pub virtual_services: Typed<istio::VirtualService>,
@@ -99,6 +103,12 @@ pub struct View {
     pub workload_entries: Typed<istio::WorkloadEntry>,
     pub sidecars: Typed<istio::Sidecar>,
     pub envoy_filters: Typed<istio::EnvoyFilter>,
+    pub(crate) ownership: Settings,
+    pub(crate) owners: Cache,
+    /// Each Service, and the namespaces with which it shares its hosts.
+    pub(crate) service_owners: BTreeMap<ObjectKey, (Source, Vec<String>)>,
+    /// The addresses and pod CIDRs of each node.
+    pub(crate) node_ranges: BTreeMap<String, Vec<Range>>,
 }
 
 /// Everything that the view is fed with.
@@ -151,25 +161,36 @@ impl View {
             Change::Delete(key) => (key, None),
         };
         let of_gateway = self.api.update_part(kind, &key, value.as_ref());
+        let claimed_before = self.claims_hosts(kind, &key);
         let mut stale = match (kind.group(), kind.kind()) {
             ("", "Service") => self.update_service(&key, read(kind, &key, value)?),
             ("discovery.k8s.io", "EndpointSlice") => {
                 self.update_slice(&key, read(kind, &key, value)?)
             }
             ("", "Pod") => self.update_pod(&key, read(kind, &key, value)?),
-            ("", "Node") => self.update_node(&key, read(kind, &key, value)?),
+            ("", "Node") => {
+                let node = read(kind, &key, value)?;
+                let mut stale = self.update_node_ranges(&key.name, node.as_ref());
+                stale.merge(self.update_node(&key, node));
+                stale
+            }
             ("", "Secret") => self.update_secret(&key, read(kind, &key, value)?),
             ("", "ConfigMap") => self.update_config(&key, read(kind, &key, value)?)?,
             ("networking.k8s.io", "Ingress") => self.update_ingress(&key, read(kind, &key, value)?),
             ("networking.k8s.io", "IngressClass") => {
                 self.update_ingress_class(&key.name, read(kind, &key, value)?)
             }
-            ("", "Namespace") => self.update_namespace(&key.name, value.as_ref()),
+            ("", "Namespace") => {
+                let mut stale = self.update_settings(&key.name, value.as_ref());
+                stale.merge(self.update_namespace(&key.name, value.as_ref()));
+                stale
+            }
             (istio::GROUP, _) => self.update_istio(kind, &key, value)?,
             (gateway_api::GROUP, _) => self.api.update(kind, &key, value)?,
             _ => self.update_policy(kind, &key, value)?,
         };
         stale.conditions |= of_gateway;
+        self.invalidate_owners(claimed_before || self.claims_hosts(kind, &key), &mut stale);
         if !stale.is_empty() || stale.conditions {
             stale.objects.insert(format!("{} {key}", kind.kind()));
         }
@@ -211,10 +232,10 @@ impl View {
             "ServiceEntry" => {
                 let entry: Option<istio::ServiceEntry> = read(kind, key, value)?;
                 let services = entry.as_ref().map(Service::of_entry).unwrap_or_default();
-                changed(&mut self.service_entries, key, entry);
-                self.registry
-                    .replace(Origin::ServiceEntry, key, services)
-                    .then_some(Types::ALL)
+                // Its annotations decide who owns its hosts.
+                let edited = changed(&mut self.service_entries, key, entry);
+                let replaced = self.registry.replace(Origin::ServiceEntry, key, services);
+                (replaced || edited).then_some(Types::ALL)
             }
             "WorkloadEntry" => {
                 let before = self.workload_entries.get(key).cloned();
@@ -242,10 +263,12 @@ impl View {
 
     fn update_service(&mut self, key: &ObjectKey, service: Option<core::Service>) -> Stale {
         let moved = self.update_entrance(key, service.as_ref());
+        let shared = self.update_service_owner(key, service.as_ref());
         let services = service.as_ref().and_then(Service::of_kubernetes);
         let changed =
             self.registry
                 .replace(Origin::Kubernetes, key, services.into_iter().collect());
+        let changed = changed || shared;
         Stale {
             types: if changed { Types::ALL } else { Types::NONE },
             conditions: changed || moved,
@@ -324,8 +347,14 @@ impl View {
             self.endpoints_of_selected_pods(&key.namespace, &pod.labels, &mut stale);
         }
         let shape = |pod: &Option<Arc<Pod>>| {
-            pod.as_ref()
-                .map(|pod| (pod.labels.clone(), pod.ports.clone(), pod.address.clone()))
+            pod.as_ref().map(|pod| {
+                (
+                    pod.labels.clone(),
+                    pod.ports.clone(),
+                    pod.address.clone(),
+                    pod.sidecar,
+                )
+            })
         };
         if shape(&before) != shape(&after) {
             stale.workloads.insert(key.clone());

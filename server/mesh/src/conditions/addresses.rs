@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use trireme_decide::{Action, Intent, Subresource};
 use trireme_model::kinds;
 
-use crate::gateway::ingress::{Ingress, served};
+use crate::gateway::ingress::{Ingress, all};
 use crate::view::View;
 
 /// The field manager of these statuses.
@@ -13,11 +13,15 @@ const CONTROLLER: &str = "ingress";
 
 /// A patch of each status that says something else. None at a fixpoint.
 pub fn intents(view: &View) -> impl Iterator<Item = Intent> {
-    let served = served(view).into_iter();
-    let outdated = served.filter(move |it| known(it) != view.entrance);
+    // One that is no longer served loses the gateway's addresses, and keeps any that another controller wrote.
+    let outdated = all(view).into_iter().filter(move |it| match it.withheld {
+        None => known(it) != view.entrance,
+        Some(_) => !it.is_orphaned() && !known(it).is_empty() && known(it) == view.entrance,
+    });
     outdated.map(move |ingress| {
         let metadata = &ingress.object.metadata;
-        let points = view.entrance.iter().map(written).collect::<Value>();
+        let points = view.entrance.iter().filter(|_| ingress.withheld.is_none());
+        let points = points.map(written).collect::<Value>();
         Intent {
             controller: CONTROLLER,
             reason: format!("say where Ingress {} is reached", ingress.key),

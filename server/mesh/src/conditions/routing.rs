@@ -9,6 +9,7 @@ use super::{Concern, Finding, Findings, service};
 use crate::ObjectKey;
 use crate::host;
 use crate::mesh::Mesh;
+use crate::ownership;
 use crate::routing::{MESH_GATEWAY, Routing};
 use crate::service::Visibility;
 
@@ -263,11 +264,17 @@ fn same_hosts(mesh: &Mesh, found: &mut Vec<Finding>) {
                 (Visibility::Nowhere, _) | (_, Visibility::Nowhere) => false,
                 _ => true,
             };
+            // One that applies only in its own namespace competes with no other namespace's.
+            let is_local =
+                |it: &Routing| ownership::prefers_own_route(mesh.view(), &it.key.namespace, host);
             let first = with_http[0];
             let others: Vec<_> = with_http
                 .iter()
                 .skip(1)
                 .filter(|it| meet(&first.visibility, &it.visibility))
+                .filter(|it| {
+                    it.key.namespace == first.key.namespace || !(is_local(first) || is_local(it))
+                })
                 .copied()
                 .collect();
             if others.is_empty() {

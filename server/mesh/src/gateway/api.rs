@@ -15,16 +15,18 @@ use std::collections::BTreeMap;
 
 use trireme_model::istio::gateway_api::{CONTROLLER, GROUP, Gateway, Listener, Reference};
 use trireme_model::istio::{self, ServerTlsMode, ServerTlsSettings};
+use trireme_model::kinds;
 
-use super::{Server, Servers, share, workload_ports};
+use super::{Server, workload_ports};
 use crate::ObjectKey;
 use crate::mesh_config::NAMESPACE;
+use crate::ownership::Source;
 use crate::protocol::Protocol;
 use crate::service::{ANY_ADDRESS, Origin, Service};
 use crate::view::{ENTRANCE, View, in_namespace, selects};
 use crate::workload::{Role, Workload};
 
-pub use hosts::{chains, destinations, hosts};
+pub use hosts::{chains, destinations, hosts, routes_of};
 pub use status::intents;
 
 /// The class whose Gateways share the cluster's ingress gateway.
@@ -285,8 +287,16 @@ fn reference(kind: &str, key: &ObjectKey) -> String {
     )
 }
 
-/// Adds the listeners that a workload runs, where their ports and names are free.
-pub fn add_servers(view: &View, workload: &Workload, servers: &mut Servers) {
+/// Returns a workload for the proxies of each Gateway.
+pub fn workloads(view: &View) -> Vec<Workload> {
+    let all = Served::all(view).into_iter();
+    all.filter_map(|it| Some(Workload::router(&it.service.namespace, it.selector(view)?)))
+        .collect()
+}
+
+/// Returns the listeners that a workload runs, before conflicts with other Gateways are resolved.
+pub fn servers(view: &View, workload: &Workload) -> Vec<Server> {
+    let mut servers = Vec::new();
     for gateway in Served::all(view)
         .iter()
         .filter(|it| it.fault.is_none() && it.is_run_by(view, workload))
@@ -310,7 +320,10 @@ pub fn add_servers(view: &View, workload: &Workload, servers: &mut Servers) {
                 ..ServerTlsSettings::default()
             });
             for port in workload_ports(view, workload, listener.port) {
-                let server = Server {
+                servers.push(Server {
+                    source: Source::of(kinds::KUBERNETES_GATEWAY, &gateway.object.metadata),
+                    bind: ANY_ADDRESS.to_owned(),
+                    port,
                     // No VirtualService can name it.
                     gateway: format!("{GROUP}:{key}"),
                     reference: Some(reference("Gateway", &key)),
@@ -327,12 +340,9 @@ pub fn add_servers(view: &View, workload: &Workload, servers: &mut Servers) {
                     },
                     certificate: certificate.clone(),
                     listener: Some((key.clone(), index)),
-                };
-                share(
-                    servers.entry((ANY_ADDRESS.to_owned(), port)).or_default(),
-                    server,
-                );
+                });
             }
         }
     }
+    servers
 }

@@ -6,36 +6,78 @@ mod hosts;
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::networking::v1 as networking;
-use trireme_model::ingress::{Annotations, CONTROLLER};
+use trireme_model::ingress::classes::{Assignment, orphaned_message};
+use trireme_model::ingress::{Annotations, access_control_message, is_access_control};
 use trireme_model::istio::{self, ServerTlsMode, ServerTlsSettings};
-use trireme_model::kinds::INGRESS_CLASS_ANNOTATION;
+use trireme_model::kinds::{INGRESS, INGRESS_CLASS_ANNOTATION};
 
 use super::{Server, Servers, share, workload_ports};
 use crate::ObjectKey;
 use crate::host;
+use crate::mesh_config::NAMESPACE;
+use crate::ownership::{GatewayOwners, Source};
 use crate::protocol::Protocol;
-use crate::service::ANY_ADDRESS;
-use crate::view::{View, is_entrance};
+use crate::service::{ANY_ADDRESS, Origin};
+use crate::view::{ENTRANCE, View, is_entrance};
 use crate::workload::{Role, Workload};
 
 pub use hosts::{Host, hosts};
 
 /// In the place of a Gateway's name, which has a slash.
 pub const NAME: &str = "ingress";
-const HTTP_PORT: u32 = 80;
-const HTTPS_PORT: u32 = 443;
+pub const HTTP_PORT: u32 = 80;
+pub const HTTPS_PORT: u32 = 443;
 /// Behind every certificate.
 const HTTPS_ROUTES: &str = "https.443.ingress";
 const ANY: &str = "*";
 
-/// One that the cluster's own gateway serves.
+/// One that no other controller is responsible for.
 pub struct Ingress<'a> {
     pub key: &'a ObjectKey,
     pub object: &'a networking::Ingress,
     annotations: Annotations<'a>,
+    /// Set if the gateway does not serve it.
+    pub withheld: Option<Withheld<'a>>,
+    /// Its paths respond 403, so that no broader rule exposes them.
+    is_closed: bool,
+}
+
+/// The reason why an Ingress is not served.
+pub enum Withheld<'a> {
+    /// It belonged to another controller.
+    Orphaned { class: &'a str, controller: &'a str },
+    /// It has these access-control annotations.
+    AccessControl(Vec<&'a str>),
+}
+
+impl Withheld<'_> {
+    /// Returns the reason and message of its event.
+    pub fn report(&self) -> (&'static str, String) {
+        match self {
+            Withheld::Orphaned { class, controller } => {
+                ("IngressClassRemoved", orphaned_message(class, controller))
+            }
+            Withheld::AccessControl(names) => {
+                ("UnsupportedAccessControl", access_control_message(names))
+            }
+        }
+    }
 }
 
 impl Ingress<'_> {
+    pub fn is_orphaned(&self) -> bool {
+        matches!(self.withheld, Some(Withheld::Orphaned { .. }))
+    }
+
+    /// Returns the hosts of its rules, and `*` for a rule without one and for a default backend.
+    pub fn routed_hosts(&self) -> impl Iterator<Item = &str> {
+        let hosts = self
+            .rules()
+            .map(|it| it.host.as_deref().filter(|it| !it.is_empty()));
+        let default = self.default_backend().map(|_| ANY);
+        hosts.map(|it| it.unwrap_or(ANY)).chain(default)
+    }
+
     fn reference(&self) -> String {
         let ObjectKey { namespace, name } = self.key;
         let group = "networking.k8s.io";
@@ -57,7 +99,7 @@ impl Ingress<'_> {
         self.object.spec.as_ref()?.default_backend.as_ref()
     }
 
-    fn tls(&self) -> impl Iterator<Item = &networking::IngressTLS> {
+    pub fn tls(&self) -> impl Iterator<Item = &networking::IngressTLS> {
         let spec = self.object.spec.iter();
         spec.flat_map(|it| it.tls.iter().flatten())
     }
@@ -72,28 +114,48 @@ impl Ingress<'_> {
     }
 }
 
-/// All that the cluster's own gateway serves, the oldest first: those of its classes, of no class, and of one that nobody
-/// has defined.
-pub fn served(view: &View) -> Vec<Ingress<'_>> {
-    let own = view.ingresses.iter().filter(|(_, ingress)| {
-        let spec = ingress.spec.as_ref();
+/// Returns all Ingresses that no other controller is responsible for, the oldest first: those of the gateway's classes, of
+/// no class, and of a class that does not exist.
+pub fn all(view: &View) -> Vec<Ingress<'_>> {
+    let mut all = Vec::new();
+    for (key, object) in &view.ingresses {
+        let spec = object.spec.as_ref();
         let class = spec.and_then(|it| it.ingress_class_name.as_deref());
-        let class = class.or_else(|| annotation(ingress, INGRESS_CLASS_ANNOTATION));
-        let controller = class.and_then(|it| view.ingress_classes.get(it));
-        controller.is_none_or(|it| it == CONTROLLER)
-    });
-    let mut served: Vec<Ingress<'_>> = own
-        .map(|(key, object)| Ingress {
+        let class = class.or_else(|| annotation(object, INGRESS_CLASS_ANNOTATION));
+        let created = object.metadata.creation_timestamp.as_ref().map(|it| it.0);
+        let annotations = object.metadata.annotations.iter().flatten();
+        let access_control: Vec<&str> = annotations
+            .filter(|(name, value)| is_access_control(name, value))
+            .map(|(name, _)| name.as_str())
+            .collect();
+        let is_closed = !access_control.is_empty();
+        let withheld = match view.ingress_classes.assignment(class, created) {
+            Assignment::Other => continue,
+            Assignment::Orphaned { class, controller } => {
+                Some(Withheld::Orphaned { class, controller })
+            }
+            Assignment::BuiltIn => is_closed.then_some(Withheld::AccessControl(access_control)),
+        };
+        all.push(Ingress {
             key,
             annotations: Annotations::read(|name| annotation(object, name)),
             object,
-        })
-        .collect();
-    served.sort_by_key(|it| {
+            withheld,
+            is_closed,
+        });
+    }
+    all.sort_by_key(|it| {
         let created = it.object.metadata.creation_timestamp.as_ref();
         created.map(|it| it.0)
     });
-    served
+    all
+}
+
+/// Returns a workload that stands for the pods of the ingress gateway.
+pub fn workload(view: &View) -> Option<Workload> {
+    let key = ObjectKey::new(NAMESPACE, ENTRANCE);
+    let service = view.registry.of_source(Origin::Kubernetes, &key).first()?;
+    Some(Workload::router(NAMESPACE, service.selector.clone()))
 }
 
 fn annotation<'a>(ingress: &'a networking::Ingress, name: &str) -> Option<&'a str> {
@@ -101,12 +163,16 @@ fn annotation<'a>(ingress: &'a networking::Ingress, name: &str) -> Option<&'a st
     annotations.get(name).map(String::as_str)
 }
 
-fn of_workload<'a>(view: &'a View, workload: &Workload) -> Vec<Ingress<'a>> {
+/// Returns the Ingresses that a workload has routes for: served or closed.
+pub fn of_workload<'a>(view: &'a View, workload: &Workload) -> Vec<Ingress<'a>> {
     let services = view
         .registry
         .selecting(&workload.namespace, &workload.labels);
     match workload.role == Role::Router && services.iter().any(|it| is_entrance(&it.source)) {
-        true => served(view),
+        true => all(view)
+            .into_iter()
+            .filter(|it| it.withheld.is_none() || it.is_closed)
+            .collect(),
         false => Vec::new(),
     }
 }
@@ -114,7 +180,10 @@ fn of_workload<'a>(view: &'a View, workload: &Workload) -> Vec<Ingress<'a>> {
 /// Hosts of the services that a workload's Ingresses lead to.
 pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
     let mut found = Vec::new();
-    for ingress in of_workload(view, workload) {
+    for ingress in of_workload(view, workload)
+        .iter()
+        .filter(|it| !it.is_closed)
+    {
         let rules = ingress.rules().filter_map(|it| it.http.as_ref());
         let of_rules = rules.flat_map(|it| &it.paths).map(|it| &it.backend);
         let services = of_rules.chain(ingress.default_backend());
@@ -125,14 +194,22 @@ pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
 }
 
 /// Puts their servers beside those of Gateways, which keep the names that they have.
-pub fn add_servers(view: &View, workload: &Workload, servers: &mut Servers) {
+pub fn add_servers(
+    view: &View,
+    workload: &Workload,
+    owners: &GatewayOwners,
+    servers: &mut Servers,
+) {
     let served = of_workload(view, workload);
-    if served.is_empty() {
+    let Some(first) = served.first() else {
         return;
-    }
+    };
     for port in workload_ports(view, workload, HTTP_PORT) {
         let on_port = servers.entry((ANY_ADDRESS.to_owned(), port));
         let plain = Server {
+            source: Source::of(INGRESS, &first.object.metadata),
+            bind: ANY_ADDRESS.to_owned(),
+            port,
             gateway: NAME.to_owned(),
             listener: None,
             reference: None,
@@ -143,18 +220,22 @@ pub fn add_servers(view: &View, workload: &Workload, servers: &mut Servers) {
             route_name: format!("http.{port}"),
             certificate: None,
         };
-        share(on_port.or_default(), plain);
-    }
-    let certificates = certificates(view, &served);
-    if certificates.is_empty() {
-        return;
+        share(view, on_port.or_default(), plain);
     }
     for port in workload_ports(view, workload, HTTPS_PORT) {
+        let certificates = certificates(view, &served, owners, port);
+        if certificates.is_empty() {
+            continue;
+        }
         let on_port = servers.entry((ANY_ADDRESS.to_owned(), port)).or_default();
-        for (names, secret, reference) in &certificates {
+        for (names, secret, ingress) in &certificates {
             let is_free = |name: &&String| {
-                let mut taken = on_port.iter().flat_map(|it| &it.hosts);
-                !taken.any(|(_, host)| host == *name)
+                let rivals = on_port
+                    .iter()
+                    .filter(|it| !view.ownership.is_enforced || it.occupies(name));
+                !rivals
+                    .flat_map(|it| &it.hosts)
+                    .any(|(_, host)| host == *name)
             };
             let free = names.iter().filter(is_free);
             let hosts: Vec<_> = free.map(|it| (ANY.to_owned(), it.clone())).collect();
@@ -162,9 +243,12 @@ pub fn add_servers(view: &View, workload: &Workload, servers: &mut Servers) {
                 continue;
             }
             let secure = Server {
+                source: Source::of(INGRESS, &ingress.object.metadata),
+                bind: ANY_ADDRESS.to_owned(),
+                port,
                 gateway: NAME.to_owned(),
                 listener: None,
-                reference: Some(reference.clone()),
+                reference: Some(ingress.reference()),
                 hosts,
                 server: istio::Server {
                     tls: Some(ServerTlsSettings {
@@ -178,31 +262,40 @@ pub fn add_servers(view: &View, workload: &Workload, servers: &mut Servers) {
                 route_name: HTTPS_ROUTES.to_owned(),
                 certificate: Some(secret.clone()),
             };
-            share(on_port, secure);
+            share(view, on_port, secure);
         }
     }
 }
 
 /// Names, the Secret with the certificate for them, and the Ingress that says so. The first one is for all other names,
 /// too; one that is not there is passed over.
-fn certificates(view: &View, served: &[Ingress<'_>]) -> Vec<(BTreeSet<String>, ObjectKey, String)> {
+fn certificates<'a>(
+    view: &View,
+    served: &'a [Ingress<'a>],
+    owners: &GatewayOwners,
+    port: u32,
+) -> Vec<(BTreeSet<String>, ObjectKey, &'a Ingress<'a>)> {
     let mut found = Vec::new();
-    for ingress in served {
+    for ingress in served.iter().filter(|it| !it.is_orphaned()) {
         for tls in ingress.tls() {
             let name = tls.secret_name.as_deref().unwrap_or_default();
             let secret = ObjectKey::new(ingress.key.namespace.as_str(), name);
             if view.certificate(&secret).is_none() {
                 continue;
             }
-            let names = match tls.hosts.as_deref() {
+            let mut names: BTreeSet<String> = match tls.hosts.as_deref() {
                 None | Some([]) => ingress.hosts().map(str::to_owned).collect(),
                 Some(names) => names.iter().cloned().collect(),
             };
-            found.push((names, secret, ingress.reference()));
+            let has_names = !names.is_empty();
+            names.retain(|it| owners.permits(view, &ingress.key.namespace, it, port));
+            if !(has_names && names.is_empty()) {
+                found.push((names, secret, ingress));
+            }
         }
     }
-    if let Some((_, secret, reference)) = found.first().cloned() {
-        found.push((BTreeSet::from([ANY.to_owned()]), secret, reference));
+    if let Some((_, secret, ingress)) = found.first().cloned() {
+        found.push((BTreeSet::from([ANY.to_owned()]), secret, ingress));
     }
     found
 }

@@ -4,19 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::ingress::{self, Host};
-use super::{Server, routings, servers, shared_hosts, terminates_tls};
+use super::{Server, isolation, routings, servers, shared_hosts};
+use crate::ownership;
 use crate::proto::route as pb;
-use crate::protocol::{Protocol, Treatment};
 use crate::route::{Context, configuration, is_catch_all, routes as routes_of};
 use crate::routing::RoutingIndex;
 use crate::scope::Scope;
 use crate::view::View;
 use crate::workload::Workload;
-
-fn has_routes(server: &Server) -> bool {
-    server.protocol.treatment() == Treatment::Http
-        || (server.protocol == Protocol::Https && terminates_tls(&server.server))
-}
 
 /// The names of the routes that a router's listeners refer to.
 pub fn route_names(
@@ -28,7 +23,7 @@ pub fn route_names(
     servers(view, workload)
         .into_values()
         .flatten()
-        .filter(has_routes)
+        .filter(Server::has_http_routes)
         .map(|server| server.route_name)
         .collect()
 }
@@ -45,9 +40,12 @@ pub fn routes(
     let servers: Vec<Server> = servers(view, workload)
         .into_values()
         .flatten()
-        .filter(|it| has_routes(it) && it.route_name == name)
+        .filter(|it| it.has_http_routes() && it.route_name == name)
         .collect();
+    let owners = ownership::enforced(view, workload);
     let mut hosts: BTreeMap<String, pb::VirtualHost> = BTreeMap::new();
+    // The namespaces that have routes in each virtual host.
+    let mut receivers: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     // A VirtualService on two servers of a Gateway gives its routes once.
     let mut given: BTreeSet<(String, String)> = BTreeSet::new();
     for server in &servers {
@@ -71,6 +69,14 @@ pub fn routes(
                 continue;
             }
             for host in shared_hosts(server, routing) {
+                let namespace = &routing.key.namespace;
+                if !owners.permits(view, namespace, &host, server.port) {
+                    continue;
+                }
+                receivers
+                    .entry(host.clone())
+                    .or_default()
+                    .insert(namespace.clone());
                 let known = hosts.entry(host.clone());
                 let known = known.or_insert_with(|| virtual_host(&host, server.number));
                 if given.insert((routing.key.to_string(), host)) {
@@ -108,7 +114,18 @@ pub fn routes(
             port: server.number,
             tls: server.server.tls.is_some(),
         };
-        for (host, Host { below, routes }) in ingress::hosts(&context) {
+        for (host, made) in ingress::hosts(&context, &owners, server.port) {
+            let Host {
+                below,
+                mut routes,
+                guarded,
+                namespaces,
+            } = made;
+            receivers
+                .entry(host.clone())
+                .or_default()
+                .extend(namespaces);
+            let is_new = !hosts.contains_key(&host);
             let known = hosts.entry(host.clone());
             // A VirtualService's wildcard has all names below it.
             let known = known.or_insert_with(|| pb::VirtualHost {
@@ -116,14 +133,29 @@ pub fn routes(
                 metadata: routes.first().and_then(|it| it.metadata.clone()),
                 ..virtual_host(&host, server.number)
             });
+            if !is_new {
+                // No VirtualService's route may expose a path that is closed.
+                known.routes.splice(0..0, routes.drain(..guarded));
+            }
             known.routes.extend(routes);
         }
     }
-    for (host, routes) in super::api::hosts(view, scope, workload, &servers) {
+    for (host, (routes, namespaces)) in super::api::hosts(view, scope, workload, &servers, &owners)
+    {
+        receivers
+            .entry(host.clone())
+            .or_default()
+            .extend(namespaces);
         let known = hosts
             .entry(host.clone())
             .or_insert_with(|| virtual_host(&host, servers[0].number));
         known.routes.extend(routes);
+    }
+    if let Some(server) = servers.first() {
+        for host in isolation::hosts_to_close(view, &owners, server.port, &receivers) {
+            let closed = || virtual_host(host, server.number);
+            hosts.entry(host.to_owned()).or_insert_with(closed);
+        }
     }
     let mut hosts: Vec<pb::VirtualHost> = hosts.into_values().collect();
     for host in &mut hosts {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{Chain, tcp};
 use crate::host;
+use crate::ownership;
 use crate::proto::{core, listener as pb};
 use crate::protocol::Protocol;
 use crate::route::Context;
@@ -31,11 +32,20 @@ pub fn tcp_chains(
     bind: &str,
     offer: &Offer<'_>,
 ) -> Vec<Chain> {
+    let (view, client, host) = (
+        context.view,
+        &context.workload.namespace,
+        &offer.service.host,
+    );
     let speaking = routings.iter().filter(|routing| {
         let mut hosts = routing.hosts.iter();
-        hosts.any(|name| host::matches(name, &offer.service.host))
+        hosts.any(|name| host::matches(name, host))
+            && ownership::may_route(view, &routing.key.namespace, client, host)
     });
-    let speaking: Vec<&Arc<Routing>> = speaking.collect();
+    let mut speaking: Vec<&Arc<Routing>> = speaking.collect();
+    if speaking.len() > 1 && ownership::prefers_own_route(view, client, host) {
+        speaking.sort_by_key(|it| it.key.namespace != *client);
+    }
     match offer.protocol.is_tls() {
         true => by_server_name(context, &speaking, bind, offer),
         false => by_address(context, &speaking, offer),
@@ -62,11 +72,25 @@ fn by_server_name(
                 let from = selects(&matched.source_labels, &workload.labels)
                     && (matched.source_namespace.is_empty()
                         || matched.source_namespace == workload.namespace);
-                if !meant || !here || !from {
+                if !meant
+                    || !here
+                    || !from
+                    || !may_capture(context, routing, &matched.destination_subnets)
+                {
                     continue;
                 }
+                let mut server_names = matched.sni_hosts.clone();
+                // On the service's own address, no name can take the connections of another.
+                if bind == ANY_ADDRESS {
+                    let (namespace, client) = (&routing.key.namespace, &workload.namespace);
+                    server_names
+                        .retain(|it| ownership::may_route(context.view, namespace, client, it));
+                    if server_names.is_empty() && !matched.sni_hosts.is_empty() {
+                        continue;
+                    }
+                }
                 let chain = Chain {
-                    server_names: matched.sni_hosts.clone(),
+                    server_names,
                     destinations: match matched.destination_subnets.is_empty() {
                         true => offer.destinations.clone(),
                         false => matched.destination_subnets.clone(),
@@ -116,7 +140,11 @@ fn by_address(context: &Context<'_>, routings: &[&Arc<Routing>], offer: &Offer<'
                 let from = selects(&matched.source_labels, &workload.labels)
                     && (matched.source_namespace.is_empty()
                         || matched.source_namespace == workload.namespace);
-                if !meant || !here || !from {
+                if !meant
+                    || !here
+                    || !from
+                    || !may_capture(context, routing, &matched.destination_subnets)
+                {
                     continue;
                 }
                 everything |= matched.destination_subnets.is_empty();
@@ -147,6 +175,12 @@ fn by_address(context: &Context<'_>, routings: &[&Arc<Routing>], offer: &Offer<'
         ..Chain::default()
     });
     chains
+}
+
+fn may_capture(context: &Context<'_>, routing: &Routing, subnets: &[String]) -> bool {
+    let (namespace, client) = (&routing.key.namespace, &context.workload.namespace);
+    let mut subnets = subnets.iter();
+    subnets.all(|it| ownership::may_capture(context.view, namespace, client, it))
 }
 
 fn to_itself(context: &Context<'_>, offer: &Offer<'_>) -> pb::Filter {

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::cluster::BLACK_HOLE;
 use crate::endpoint::endpoints;
+use crate::ownership;
 use crate::proto::{boolean, core, listener as pb, no_timeout};
 use crate::protocol::{SERVER_FIRST_PORTS, Treatment};
 use crate::resource::Resource;
@@ -173,6 +174,16 @@ fn every_port(
             let each = found
                 .iter()
                 .filter(|it| it.address.parse::<IpAddr>().is_ok())
+                // A pod's address is assigned; a WorkloadEntry can name any.
+                .filter(|it| {
+                    !it.node.is_empty()
+                        || ownership::may_capture(
+                            view,
+                            &service.namespace,
+                            &workload.namespace,
+                            &it.address,
+                        )
+                })
                 .map(|it| Some(it.address.clone()));
             let second = service
                 .addresses

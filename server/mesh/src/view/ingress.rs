@@ -3,6 +3,8 @@
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::networking::v1 as networking;
 use trireme_decide::ObjectKey;
+use trireme_model::ingress::classes::Class;
+use trireme_model::kinds::DEFAULT_INGRESS_CLASS_ANNOTATION;
 
 use super::{Credential, Essence, View, changed};
 use crate::mesh_config::NAMESPACE;
@@ -55,12 +57,16 @@ impl View {
         name: &str,
         class: Option<networking::IngressClass>,
     ) -> Stale {
-        let controller = class.map(|it| it.spec.and_then(|it| it.controller).unwrap_or_default());
-        let before = match controller.clone() {
-            Some(controller) => self.ingress_classes.insert(name.to_owned(), controller),
-            None => self.ingress_classes.remove(name),
-        };
-        let changed = before != controller;
+        let after = class.map(|it| Class {
+            is_default: it.metadata.annotations.is_some_and(|all| {
+                all.get(DEFAULT_INGRESS_CLASS_ANNOTATION)
+                    .is_some_and(|it| it == "true")
+            }),
+            controller: it.spec.and_then(|it| it.controller).unwrap_or_default(),
+        });
+        let classes = &mut self.ingress_classes.present;
+        let changed = classes.remove(name) != after;
+        classes.extend(after.map(|it| (name.to_owned(), it)));
         Stale {
             types: if changed { SERVING } else { Types::NONE },
             conditions: changed,

@@ -28,6 +28,8 @@ pub struct Pod {
     pub meshed: bool,
     /// What comes to the application comes through a proxy, its own or its node's.
     pub sidecar: bool,
+    /// Its spec runs the proxy as a gateway.
+    pub gateway: bool,
     /// Ports that interception takes; absent is all of them.
     pub intercepts: Option<BTreeSet<u32>>,
     /// Ports that interception leaves alone.
@@ -84,6 +86,7 @@ impl Pod {
             ready: ready && pod.metadata.deletion_timestamp.is_none(),
             meshed: is_ambient || containers().any(|container| container.name == PROXY_CONTAINER),
             sidecar: is_ambient || spec.is_some_and(has_sidecar),
+            gateway: spec.is_some_and(is_gateway),
             intercepts: annotation(INCLUDED_PORTS)
                 .filter(|text| text.trim() != "*")
                 .map(|text| self::ports(text)),
@@ -106,6 +109,14 @@ impl Pod {
         let text = self.labels.get(LOCALITY_LABEL)?;
         Some(Locality::parse(&text.replace('.', "/")))
     }
+}
+
+fn is_gateway(spec: &core::PodSpec) -> bool {
+    let mut proxies = spec
+        .containers
+        .iter()
+        .filter(|it| it.name == PROXY_CONTAINER);
+    proxies.any(|it| !has_sidecar(spec) || it.args.iter().flatten().any(|it| it == "router"))
 }
 
 /// Beside an application; alone it is a gateway.

@@ -138,16 +138,29 @@ impl Registry {
 
     /// The service of that name that a namespace sees.
     pub fn visible(&self, host: &str, namespace: &str) -> Option<&Arc<Service>> {
-        seen(self.of_host(host), namespace)
+        self.visible_if(host, namespace, |_| true)
     }
 
-    /// All that a namespace sees, by host.
+    /// Like [`Registry::visible`], among the services for which `is_permitted` holds.
+    pub fn visible_if(
+        &self,
+        host: &str,
+        namespace: &str,
+        is_permitted: impl Fn(&Service) -> bool,
+    ) -> Option<&Arc<Service>> {
+        seen(self.of_host(host), namespace, &is_permitted)
+    }
+
+    /// All that a namespace sees and for which `is_permitted` holds, by host.
     pub fn all_visible<'a>(
         &'a self,
         namespace: &'a str,
+        is_permitted: impl Fn(&Service) -> bool + 'a,
     ) -> impl Iterator<Item = (&'a String, &'a Arc<Service>)> {
         let hosts = self.by_host.iter();
-        hosts.filter_map(move |(host, services)| Some((host, seen(services, namespace)?)))
+        hosts.filter_map(move |(host, services)| {
+            Some((host, seen(services, namespace, &is_permitted)?))
+        })
     }
 
     pub fn of_source(&self, origin: Origin, key: &ObjectKey) -> &[Arc<Service>] {
@@ -176,8 +189,12 @@ impl Registry {
 }
 
 /// Of the services of one host, the one that a namespace sees: its own before others.
-fn seen<'a>(services: &'a [Arc<Service>], namespace: &str) -> Option<&'a Arc<Service>> {
-    let sees = |it: &&Arc<Service>| it.visibility.includes(namespace);
+fn seen<'a>(
+    services: &'a [Arc<Service>],
+    namespace: &str,
+    is_permitted: &impl Fn(&Service) -> bool,
+) -> Option<&'a Arc<Service>> {
+    let sees = |it: &&Arc<Service>| it.visibility.includes(namespace) && is_permitted(it);
     let own = services.iter().filter(|it| it.namespace == namespace);
     own.clone()
         .find(sees)

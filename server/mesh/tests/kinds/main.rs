@@ -1,6 +1,7 @@
 //! What objects do to requests, from their admission to the proxy's own decision.
 
 mod authorization;
+mod exposure;
 mod options;
 mod protocols;
 mod scenarios;

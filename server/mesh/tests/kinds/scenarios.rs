@@ -1,13 +1,13 @@
 //! Scenarios as text. Each begins with `=== NAME`; then come objects, and what must hold of them:
 //!
 //! - `> POD METHOD URL [HEADER=VALUE]... => WORDS`: the request's explanation has the words; its last line begins with `=> `.
-//! - `! WORDS`: some condition has them; `! nothing`: there is none.
+//! - `! WORDS`: some condition or event has them; `! nothing`: there is none.
 //! - `refused: WORDS`: they are not admitted.
 //!
 //! `$NAME` stands for what `tokens.txt` has under that name, `$STARS` for a pattern too large to compile.
 //! Whatever is made, the proxy takes.
 
-use trireme_mesh::conditions::{findings, plan};
+use trireme_mesh::conditions::{findings, plan, warnings};
 use trireme_mesh::explain::{Request, route};
 use trireme_mesh::{Mesh, Workload};
 use trireme_proxy_decide::head::RequestHead;
@@ -54,7 +54,7 @@ fn explained(mesh: &Mesh, question: &str) -> String {
 }
 
 /// What does not hold.
-fn play(text: &str) -> Vec<String> {
+pub fn play(text: &str) -> Vec<String> {
     let (claims, yaml): (Vec<&str>, Vec<&str>) = text
         .lines()
         .partition(|it| it.starts_with(['>', '!']) || it.starts_with("refused: "));
@@ -80,7 +80,10 @@ fn play(text: &str) -> Vec<String> {
             Some((question, words)) => (explained(&mesh, question), words),
             None if claim == "! nothing" => (format!("found {:?}", findings(&mesh)), "found []"),
             None => (
-                format!("{:?}", plan(&mesh, jiff::Timestamp::UNIX_EPOCH)),
+                format!(
+                    "{:?}",
+                    (plan(&mesh, jiff::Timestamp::UNIX_EPOCH), warnings(&mesh))
+                ),
                 &claim[2..],
             ),
         };

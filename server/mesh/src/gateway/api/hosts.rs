@@ -1,17 +1,19 @@
 //! What becomes of each host at a listener. A host is the most specific listener's alone; there the most specific route has it.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use trireme_model::istio::RouteDestination;
 use trireme_model::istio::gateway_api::{Gateway, Listener};
 
-use super::attachment::attached;
+use super::attachment::{AnyRoute, attached};
 use super::{hostname, rule};
 use crate::authorization::{Door, guarded};
+use crate::gateway::isolation::Receiver;
 use crate::gateway::{Server, servers, tls};
 use crate::host;
 use crate::listener::{Chain, weighted};
+use crate::ownership::GatewayOwners;
 use crate::proto::route as pb;
 use crate::route::{Context, answer, anything, is_catch_all};
 use crate::scope::Scope;
@@ -22,6 +24,14 @@ fn listener_of<'a>(view: &'a View, server: &Server) -> Option<(&'a Gateway, &'a 
     let (key, index) = server.listener.as_ref()?;
     let gateway: &Gateway = view.api.gateways.get(key)?;
     Some((gateway, gateway.spec.listeners.get(*index)?))
+}
+
+/// Returns the routes that are attached to a server's listener, each with the hosts that it has there.
+pub fn routes_of<'a>(view: &'a View, server: &Server) -> Vec<(AnyRoute<'a>, Vec<&'a str>)> {
+    let listener = listener_of(view, server);
+    listener.map_or_else(Vec::new, |(gateway, listener)| {
+        attached(view, gateway, listener)
+    })
 }
 
 /// The hostnames of all listeners on the port of one.
@@ -52,14 +62,17 @@ pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
     found.map(|it| it.host).collect()
 }
 
-/// The routes of each host of servers that share them, in the order of their precedence.
+/// The routes of each host of servers that share them, in the order of their precedence, and their namespaces.
 pub fn hosts(
     view: &View,
     scope: &Scope,
     workload: &Workload,
     servers: &[Server],
-) -> BTreeMap<String, Vec<pb::Route>> {
-    let mut hosts: BTreeMap<String, Vec<pb::Route>> = BTreeMap::new();
+    owners: &GatewayOwners,
+) -> BTreeMap<String, (Vec<pb::Route>, BTreeSet<String>)> {
+    let mut hosts: BTreeMap<String, (Vec<pb::Route>, BTreeSet<String>)> = BTreeMap::new();
+    let port = servers.first().map_or(0, |it| it.port);
+    let permits = |namespace: &str, host: &str| owners.permits(view, namespace, host, port);
     let mut offers = Vec::new();
     for (gateway, listener) in servers.iter().filter_map(|it| listener_of(view, it)) {
         let tls = listener.tls.is_some();
@@ -71,18 +84,19 @@ pub fn hosts(
             port: listener.port,
             tls,
         };
-        hosts.entry(hostname(listener).to_owned()).or_default();
+        if permits(gateway.namespace(), hostname(listener)) {
+            hosts.entry(hostname(listener).to_owned()).or_default();
+        }
         for other in beside(gateway, listener).filter(|it| tls && *it != hostname(listener)) {
             // The client has taken a connection that it made for another name, and is to make a new one.
-            hosts.insert(
-                other.to_owned(),
-                vec![pb::Route {
-                    r#match: Some(anything()),
-                    ..answer(421)
-                }],
-            );
+            let misdirected = pb::Route {
+                r#match: Some(anything()),
+                ..answer(421)
+            };
+            hosts.insert(other.to_owned(), (vec![misdirected], BTreeSet::new()));
         }
-        for (route, names) in attached(view, gateway, listener) {
+        for (route, mut names) in attached(view, gateway, listener) {
+            names.retain(|it| permits(route.object.namespace(), it));
             for name in names.iter().filter(|it| owns(gateway, listener, it)) {
                 hosts.entry((*name).to_owned()).or_default();
             }
@@ -95,12 +109,14 @@ pub fn hosts(
             ));
         }
     }
-    for (name, routes) in &mut hosts {
+    for (name, (routes, namespaces)) in &mut hosts {
         let mut found = Vec::new();
         for (gateway, listener, route, names, made) in &offers {
             let covering = names.iter().filter(|it| host::covers(it, name));
             let best = covering.map(|it| (!host::is_wildcard(it), it.len())).max();
-            if best.is_some() && owns(gateway, listener, name) {
+            let namespace = route.object.namespace();
+            if best.is_some() && owns(gateway, listener, name) && permits(namespace, name) {
+                namespaces.insert(namespace.to_owned());
                 found.extend(
                     made.iter().map(|(rank, one)| {
                         ((Reverse((best, *rank)), route.object.seniority()), one)
@@ -120,7 +136,11 @@ pub fn hosts(
 }
 
 /// A chain for each name of the TLSRoutes of a server.
-pub fn chains(context: &Context<'_>, server: &Server) -> Vec<Chain> {
+pub fn chains(
+    context: &Context<'_>,
+    server: &Server,
+    owners: &GatewayOwners,
+) -> Vec<(Receiver, Chain)> {
     let view = context.view;
     let Some((gateway, listener)) = listener_of(view, server) else {
         return Vec::new();
@@ -152,10 +172,14 @@ pub fn chains(context: &Context<'_>, server: &Server) -> Vec<Chain> {
         };
         trireme_xds::metadata::set_object(&mut chain.metadata, &route.reference());
         let own = names.into_iter().filter(|it| owns(gateway, listener, it));
-        chains.extend(own.map(|it| Chain {
-            server_names: vec![it.to_owned()],
-            ..chain.clone()
-        }));
+        let namespace = route.object.namespace();
+        for name in own.filter(|it| owners.permits(view, namespace, it, server.port)) {
+            let named = Chain {
+                server_names: vec![name.to_owned()],
+                ..chain.clone()
+            };
+            chains.push((Receiver::Route(namespace.to_owned()), named));
+        }
     }
     chains
 }

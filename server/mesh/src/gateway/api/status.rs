@@ -11,6 +11,7 @@ use super::attachment::{AnyRoute, attached, kinds_of};
 use super::{Fault, Served, deployment, features, route_kinds, rule};
 use crate::gateway::servers;
 use crate::mesh::Mesh;
+use crate::ownership;
 use crate::route::Context;
 use crate::view::View;
 use crate::workload::Workload;
@@ -341,6 +342,18 @@ fn dropped(mesh: &Mesh, route: AnyRoute<'_>) -> Vec<String> {
     )
 }
 
+/// Returns a fault if every hostname of a route belongs to another namespace.
+fn not_owned(view: &View, gateway: &Served<'_>, route: AnyRoute<'_>) -> Option<Fault> {
+    let workload = Workload::router(&gateway.service.namespace, gateway.selector(view)?);
+    let owners = ownership::enforced(view, &workload);
+    let hosts = &route.object.spec.hostnames;
+    let is_denied = |host: &String| !owners.permits(view, route.object.namespace(), host, 0);
+    (!hosts.is_empty() && hosts.iter().all(is_denied)).then(|| {
+        let why = "Its hostnames belong to other namespaces; its events name them";
+        ("HostNotOwned", why.to_owned())
+    })
+}
+
 fn of_route(mesh: &Mesh, route: AnyRoute<'_>, now: Timestamp) -> Option<Intent> {
     let (view, object) = (mesh.view(), route.object);
     let writer = Writer { object, now };
@@ -348,7 +361,7 @@ fn of_route(mesh: &Mesh, route: AnyRoute<'_>, now: Timestamp) -> Option<Intent> 
     let is_ours = |it: &Value| it["controllerName"] == CONTROLLER;
     let mut ours = object.spec.parent_refs.iter().filter_map(|parent| {
         let gateway = Served::named(view, &route.gateway(parent)?)?;
-        let rejection = route.rejection(view, gateway.object, parent);
+        let rejection = route.rejection(view, gateway.object, parent).or_else(|| not_owned(view, &gateway, route));
         let dropped = Some(dropped(mesh, route)).filter(|it| !it.is_empty() && rejection.is_none());
         let unresolved = route.backends().find_map(|it| route.destination(view, it).err());
         let mut conditions = vec![unless("Accepted", rejection), unless("ResolvedRefs", unresolved)];

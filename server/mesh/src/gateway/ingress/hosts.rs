@@ -10,6 +10,7 @@ use trireme_model::istio::StringMatch;
 
 use super::{ANY, Ingress, of_workload};
 use crate::host;
+use crate::ownership::GatewayOwners;
 use crate::proto::{matcher, regex, route as pb, string_match};
 use crate::protocol::Protocol;
 use crate::route::{Context, answer, default_route};
@@ -24,6 +25,10 @@ pub struct Host {
     /// For names further below a wildcard than an Ingress means by it: they are no host of its own. These come first.
     pub below: Vec<pb::Route>,
     pub routes: Vec<pb::Route>,
+    /// The number of routes up to the last one that closes a path.
+    pub guarded: usize,
+    /// The namespaces whose backends receive its requests.
+    pub namespaces: BTreeSet<String>,
 }
 
 /// A path of a rule.
@@ -69,24 +74,110 @@ impl<'a> Place<'a> {
     }
 }
 
+/// Returns the part of a path before the first character that some controller reads as a pattern.
+fn literal_prefix(path: &str) -> &str {
+    let path = path.trim_start_matches('^');
+    let end = path.find(['*', '?', '+', '(', '[', '{', '|', '\\', '$', '#']);
+    match end {
+        // A quantifier applies to the character before it, and an alternative can begin anywhere.
+        Some(_) if path.matches('|').count() > path.matches('(').count() => "",
+        Some(end) if path[end..].starts_with(['*', '?', '+', '{']) => path[..end]
+            .char_indices()
+            .last()
+            .map_or("", |(last, _)| &path[..last]),
+        Some(end) => &path[..end],
+        None => path,
+    }
+}
+
+impl<'a> Place<'a> {
+    /// Returns the places that close a rule's path. They match at least what the Ingress's own controller would have
+    /// protected: also with repeated slashes, path parameters or in another case, and a pattern by its literal prefix.
+    fn closing(ingress: &'a Ingress<'a>, rule: &'a networking::HTTPIngressPath) -> Vec<Place<'a>> {
+        let text = rule.path.as_deref().unwrap_or_default();
+        let literal = literal_prefix(text);
+        let prefix = literal.trim_end_matches('/');
+        let (plain, rest) = match rule.path_type.as_str() {
+            "Exact" if literal == text => (Path::Exact(text.to_owned()), "/*(;.*)?"),
+            _ if !prefix.starts_with('/') => (Path::Prefix(String::new()), ""),
+            "Prefix" if literal == text => (Path::Prefix(prefix.to_owned()), "([/;].*)?"),
+            _ => (Path::Prefix(prefix.to_owned()), ".*"),
+        };
+        let mut pattern = String::from("(?i)");
+        for letter in prefix.chars() {
+            match letter {
+                '/' => pattern.push_str("/+"),
+                '.' | ')' | ']' | '}' | '^' => pattern.extend(['\\', letter]),
+                other => pattern.push(other),
+            }
+        }
+        // The plain path remains if a proxy rejects the expression as too large.
+        let variants = (!rest.is_empty()).then(|| Path::Expression(pattern + rest));
+        let paths = [plain].into_iter().chain(variants);
+        let place = |path| Place {
+            ingress,
+            path,
+            length: prefix.len(),
+            rewrite: None,
+            backend: &rule.backend,
+        };
+        paths.map(place).collect()
+    }
+
+    /// Returns whether this place has to go before `open`, which would otherwise serve some of its paths.
+    fn closes(&self, open: &Place<'_>) -> bool {
+        let length = match &open.path {
+            Path::Expression(expression) => {
+                let written = expression.strip_prefix("(?i:").unwrap_or(expression);
+                let written = written.strip_suffix(").*").unwrap_or(written);
+                literal_prefix(written).trim_end_matches('/').len()
+            }
+            Path::Exact(path) | Path::Prefix(path) => path.trim_end_matches('/').len(),
+        };
+        // A served Ingress with the same path as an orphaned one is its replacement.
+        length < self.length || (length == self.length && !self.ingress.is_orphaned())
+    }
+}
+
 /// All hosts of a workload's Ingresses; `*` is every other one.
-pub fn hosts(context: &Context<'_>) -> BTreeMap<String, Host> {
+pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeMap<String, Host> {
     let served = of_workload(context.view, context.workload);
     let mut places: BTreeMap<&str, Vec<Place<'_>>> = BTreeMap::new();
+    let mut closed: BTreeMap<&str, Vec<Place<'_>>> = BTreeMap::new();
+    let permits = |ingress: &Ingress<'_>, host: &str| {
+        owners.permits(context.view, &ingress.key.namespace, host, port)
+    };
     for ingress in &served {
         for rule in ingress.rules() {
-            let host = rule.host.as_deref().filter(|it| !it.is_empty());
-            let of_host = places.entry(host.unwrap_or(ANY)).or_default();
+            let host = rule
+                .host
+                .as_deref()
+                .filter(|it| !it.is_empty())
+                .unwrap_or(ANY);
+            if !permits(ingress, host) {
+                continue;
+            }
+            let of_host = places.entry(host).or_default();
             let paths = rule.http.iter().flat_map(|it| &it.paths);
-            of_host.extend(paths.filter_map(|path| Place::read(ingress, path)));
+            match ingress.is_closed {
+                true => closed
+                    .entry(host)
+                    .or_default()
+                    .extend(paths.flat_map(|path| Place::closing(ingress, path))),
+                false => of_host.extend(paths.filter_map(|path| Place::read(ingress, path))),
+            }
         }
     }
     // After every rule, so that an older one's default is not before a younger one's path.
-    for ingress in &served {
+    for ingress in served.iter().filter(|it| !it.is_orphaned()) {
         let Some(backend) = ingress.default_backend() else {
             continue;
         };
-        for host in ingress.hosts().chain([ANY]) {
+        for host in ingress
+            .hosts()
+            .chain([ANY])
+            .filter(|it| permits(ingress, it))
+        {
             places.entry(host).or_default().push(Place {
                 ingress,
                 path: Path::Prefix(String::new()),
@@ -101,19 +192,39 @@ pub fn hosts(context: &Context<'_>) -> BTreeMap<String, Host> {
         places.sort_by_key(|it| (Reverse(it.length), matches!(it.path, Path::Prefix(_))));
         let mut seen = BTreeSet::new();
         places.retain(|it| seen.insert(it.path.clone()));
-        let routes = places.iter().map(|it| route(context, host, it));
-        (host, routes.collect::<Vec<_>>())
-    });
-    let routed: BTreeMap<&str, Vec<pb::Route>> = routed.collect();
-    let others = routed.get(ANY).cloned().unwrap_or_default();
-    let finished = routed.into_iter().map(|(host, routes)| {
-        let below = match host.strip_prefix("*.") {
-            Some(parent) => below(parent, &others),
-            None => Vec::new(),
+        for closing in closed.remove(host).unwrap_or_default() {
+            let before = places
+                .iter()
+                .position(|it| !it.ingress.is_closed && closing.closes(it));
+            places.insert(before.unwrap_or(places.len()), closing);
+        }
+        let open = places.iter().filter(|it| !it.ingress.is_closed);
+        let made = Host {
+            below: Vec::new(),
+            routes: places.iter().map(|it| route(context, host, it)).collect(),
+            guarded: places
+                .iter()
+                .rposition(|it| it.ingress.is_closed)
+                .map_or(0, |last| last + 1),
+            namespaces: open.map(|it| it.ingress.key.namespace.clone()).collect(),
         };
-        (host.to_owned(), Host { below, routes })
+        (host.to_owned(), made)
     });
-    finished.collect()
+    let mut routed: BTreeMap<String, Host> = routed.collect();
+    let others = routed
+        .get(ANY)
+        .map(|it| (it.routes.clone(), it.namespaces.clone()));
+    let (others, namespaces) = others.unwrap_or_default();
+    for (host, made) in &mut routed {
+        if let Some(parent) = host.strip_prefix("*.") {
+            // The names further below belong to the wildcard's owner too.
+            let is_permitted = namespaces
+                .iter()
+                .all(|it| owners.permits(context.view, it, host, port));
+            made.below = below(parent, if is_permitted { &others } else { &[] });
+        }
+    }
+    routed
 }
 
 fn route(context: &Context<'_>, host: &str, place: &Place<'_>) -> pb::Route {
@@ -121,6 +232,7 @@ fn route(context: &Context<'_>, host: &str, place: &Place<'_>) -> pb::Route {
         ingress, backend, ..
     } = place;
     let mut route = match destination(context.scope, &ingress.key.namespace, backend) {
+        _ if ingress.is_closed => answer(403),
         Some((service, port)) => default_route(context, service, port),
         None => answer(503),
     };
@@ -135,7 +247,7 @@ fn route(context: &Context<'_>, host: &str, place: &Place<'_>) -> pb::Route {
         ..pb::RouteMatch::default()
     });
     trireme_xds::metadata::set_object(&mut route.metadata, &ingress.reference());
-    if !context.tls && ingress.redirects(host) {
+    if !context.tls && !ingress.is_closed && ingress.redirects(host) {
         use pb::redirect_action::{RedirectResponseCode, SchemeRewriteSpecifier};
         route.action = Some(Action::Redirect(pb::RedirectAction {
             response_code: RedirectResponseCode::PermanentRedirect as i32,

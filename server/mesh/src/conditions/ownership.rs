@@ -1,0 +1,123 @@
+//! Reports host ownership violations on both objects, and Ingresses that the built-in gateway does not serve.
+
+use std::collections::BTreeMap;
+
+use trireme_decide::{EventKind, EventRecord, Regarding};
+use trireme_model::istio::host_ownership::{GRANT_ANNOTATION, MODE_ANNOTATION, OWNERS_ANNOTATION};
+use trireme_model::kinds;
+
+use super::{Concern, Finding};
+use crate::gateway::ingress;
+use crate::mesh::Mesh;
+use crate::ownership::{Objection, Source, Violation, violations};
+use crate::view::View;
+
+/// Messages about one object. Other namespaces cause them, and must not be able to fill its status.
+const MAX_MESSAGES_PER_OBJECT: usize = 8;
+
+/// Returns the reason and message of each report, by object.
+fn reports(view: &View) -> BTreeMap<Source, Vec<(&'static str, String)>> {
+    let mut reports: BTreeMap<Source, Vec<(&'static str, String)>> = BTreeMap::new();
+    let mut add = |source: &Source, reason, message| {
+        let of_object = reports.entry(source.clone()).or_default();
+        let report = (reason, message);
+        if of_object.len() < MAX_MESSAGES_PER_OBJECT && !of_object.contains(&report) {
+            of_object.push(report);
+        }
+    };
+    for violation in violations(view) {
+        let Violation {
+            offender,
+            subject,
+            objection,
+            is_on_gateway,
+        } = &violation;
+        let effect = match (view.ownership.is_enforced, is_on_gateway) {
+            (true, true) => "The gateway ignores this claim".to_owned(),
+            (true, false) => format!(
+                "This claim applies only to clients in namespace {}",
+                offender.key.namespace
+            ),
+            (false, _) => format!(
+                "This claim is in effect until Namespace kube-system has the annotation {MODE_ANNOTATION}=Enforce"
+            ),
+        };
+        let cause = match objection {
+            Objection::OwnedBy(owner) => format!(
+                "belongs to {} {}, which can share it with the annotation {GRANT_ANNOTATION}",
+                owner.kind.kind(),
+                owner.key
+            ),
+            Objection::Namespace(namespace) => format!("belongs to namespace {namespace}"),
+            Objection::Assigned => {
+                format!(
+                    "is assigned to another namespace by the annotation {OWNERS_ANNOTATION} of Namespace kube-system"
+                )
+            }
+            Objection::TooBroad => "includes destinations of other namespaces".to_owned(),
+        };
+        add(
+            offender,
+            "HostNotOwned",
+            format!("The {subject} {cause}. {effect}"),
+        );
+        if let Objection::OwnedBy(owner) = objection {
+            let (kind, key) = (offender.kind.kind(), &offender.key);
+            let message = format!("{kind} {key} claims {subject} without a grant. {effect}");
+            add(owner, "HostClaimedByOtherNamespace", message);
+        }
+    }
+    reports
+}
+
+fn has_conditions(source: &Source) -> bool {
+    source.kind.group() == trireme_model::istio::GROUP
+}
+
+/// Returns the violations that concern Istio's objects.
+pub fn findings(mesh: &Mesh) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for (source, reports) in reports(mesh.view())
+        .into_iter()
+        .filter(|(it, _)| has_conditions(it))
+    {
+        found.extend(reports.into_iter().map(|(reason, message)| Finding {
+            kind: source.kind.kind(),
+            key: source.key.clone(),
+            concern: Concern::Conflict,
+            code: "",
+            reason,
+            message,
+        }));
+    }
+    found
+}
+
+/// Returns the Warning events that currently apply to objects whose status has no place for them. The caller remembers
+/// which of them it has recorded.
+pub fn warnings(mesh: &Mesh) -> Vec<EventRecord> {
+    let mut all = reports(mesh.view());
+    all.retain(|source, _| !has_conditions(source));
+    for ingress in ingress::all(mesh.view()) {
+        if let Some(withheld) = &ingress.withheld {
+            let source = Source::of(kinds::INGRESS, &ingress.object.metadata);
+            all.entry(source).or_default().push(withheld.report());
+        }
+    }
+    let mut events = Vec::new();
+    for (source, reports) in all {
+        events.extend(reports.into_iter().map(|(reason, message)| EventRecord {
+            regarding: Regarding {
+                kind: source.kind.clone(),
+                namespace: source.key.namespace.clone(),
+                name: source.key.name.clone(),
+                uid: source.uid.clone(),
+                resource_version: String::new(),
+            },
+            kind: EventKind::Warning,
+            reason,
+            message,
+        }));
+    }
+    events
+}

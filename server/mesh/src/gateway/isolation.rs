@@ -1,0 +1,121 @@
+//! Keeps the traffic for an owned host away from wildcards of other namespaces. A host has routes only on the ports that
+//! its owner uses; on the others, a wider virtual host or filter chain would match it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::cluster::BLACK_HOLE;
+use crate::host;
+use crate::listener::{Chain, single};
+use crate::ownership::GatewayOwners;
+use crate::view::View;
+
+/// The namespace that gets the connections of a filter chain.
+pub enum Receiver {
+    /// Its routes are those of all Ingresses, which are checked host by host.
+    Ingresses,
+    /// It has the HTTP routes of a Gateway in this namespace.
+    Gateway(String),
+    /// It forwards connections as a route of this namespace says.
+    Route(String),
+}
+
+/// Returns how specifically a chain matches a server name; `None` if it does not.
+fn specificity(chain: &Chain, name: &str) -> Option<usize> {
+    if chain.is_match_all() {
+        return Some(0);
+    }
+    let covering = chain
+        .server_names
+        .iter()
+        .filter(|it| host::covers(it, name));
+    covering
+        .map(|it| if it == name { usize::MAX } else { it.len() })
+        .max()
+}
+
+/// Returns the chains of a listener: the first of those with the same match, and one for each owned host that another
+/// namespace's wildcard would take.
+pub fn chains(
+    view: &View,
+    owners: &GatewayOwners,
+    port: u32,
+    is_tls: bool,
+    candidates: &[(Receiver, Chain)],
+) -> Vec<Chain> {
+    let mut kept: Vec<&(Receiver, Chain)> = Vec::new();
+    for candidate in candidates {
+        if !kept.iter().any(|(_, known)| known.conflicts(&candidate.1)) {
+            kept.push(candidate);
+        }
+    }
+    let mut chains: Vec<Chain> = kept.iter().map(|(_, chain)| chain.clone()).collect();
+    if !is_tls {
+        return chains;
+    }
+    let attachments = owners.attachments(view);
+    for name in owners.owned_hosts(view) {
+        let may_receive = |receiver: &Receiver| match receiver {
+            Receiver::Ingresses => true,
+            Receiver::Gateway(namespace) if attachments.contains(&(name, namespace.as_str())) => {
+                true
+            }
+            Receiver::Gateway(namespace) | Receiver::Route(namespace) => {
+                owners.permits(view, namespace, name, port)
+            }
+        };
+        let matching = kept
+            .iter()
+            .filter_map(|(receiver, chain)| Some((specificity(chain, name)?, receiver)));
+        let Some((best, receiver)) = matching.max_by_key(|(specificity, _)| *specificity) else {
+            continue;
+        };
+        if best == usize::MAX || may_receive(receiver) {
+            continue;
+        }
+        let permitted = candidates
+            .iter()
+            .rev()
+            .filter(|(receiver, _)| may_receive(receiver));
+        let permitted = permitted.filter_map(|(_, chain)| Some((specificity(chain, name)?, chain)));
+        let instead = match permitted.max_by_key(|(specificity, _)| *specificity) {
+            Some((_, chain)) => chain.clone(),
+            None => Chain {
+                filters: vec![single(view, BLACK_HOLE)],
+                ..Chain::default()
+            },
+        };
+        chains.push(Chain {
+            server_names: vec![name.to_owned()],
+            ..instead
+        });
+    }
+    chains
+}
+
+/// Returns the owned hosts that need a virtual host without routes. `receivers` has the namespaces with routes in each
+/// virtual host.
+pub fn hosts_to_close<'a>(
+    view: &'a View,
+    owners: &'a GatewayOwners,
+    port: u32,
+    receivers: &BTreeMap<String, BTreeSet<String>>,
+) -> Vec<&'a str> {
+    let wildcards: Vec<_> = receivers
+        .iter()
+        .filter(|(it, _)| host::is_wildcard(it))
+        .collect();
+    let owned = owners.owned_hosts(view).into_iter();
+    let exposed = owned
+        .filter(|name| !receivers.contains_key(*name))
+        .filter(|name| {
+            let covering = wildcards.iter().filter(|(it, _)| host::covers(it, name));
+            covering
+                .max_by_key(|(it, _)| it.len())
+                .is_some_and(|(_, namespaces)| {
+                    namespaces
+                        .iter()
+                        .any(|it| !owners.permits(view, it, name, port))
+                })
+        });
+    exposed.collect()
+}

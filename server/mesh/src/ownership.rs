@@ -1,0 +1,204 @@
+//! Host ownership: the namespaces that may route a host for the clients of other namespaces.
+//!
+//! A Service's hosts belong to its namespace ([`mesh`]). A hostname on a gateway ([`gateway`]), and an external host of a
+//! ServiceEntry, belongs to the namespace that claimed it first ([`owners`]). The root namespace may route everything, and
+//! every namespace the requests of its own clients. Ownership is always computed, for [`violations`]; it changes proxy
+//! configuration only where the cluster enforces it.
+
+mod gateway;
+mod mesh;
+mod owners;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use trireme_model::istio::host_ownership::{
+    CLAIMS_ANNOTATION, CREATE_REVISION_ANNOTATION, GRANT_ANNOTATION, MODE_ANNOTATION,
+    OWNERS_ANNOTATION, REPORT, list, owners, recorded,
+};
+use trireme_model::kinds::Kind;
+use trireme_model::{Value, meta};
+
+use crate::ObjectKey;
+use crate::view::View;
+use crate::workload::Workload;
+
+pub use gateway::GatewayOwners;
+pub use mesh::{is_visible, may_capture, may_route, prefers_own_route};
+
+/// Gateways whose owners are cached. There is one for each set of pod labels, and clients outside pods choose their own.
+const MAX_CACHED_GATEWAYS: usize = 256;
+
+/// The cluster's settings, from the annotations of Namespace `kube-system`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Settings {
+    pub is_enforced: bool,
+    /// The namespaces to which an administrator has assigned a host.
+    assigned: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl Settings {
+    pub fn read(namespace: &Value) -> Settings {
+        let assigned = meta::annotation(namespace, OWNERS_ANNOTATION);
+        Settings {
+            is_enforced: meta::annotation(namespace, MODE_ANNOTATION)
+                .is_some_and(|it| it != REPORT),
+            assigned: assigned.and_then(|it| owners(it).ok()).unwrap_or_default(),
+        }
+    }
+}
+
+/// An object that claims or owns hosts.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Source {
+    pub kind: &'static Kind,
+    pub key: ObjectKey,
+    pub uid: String,
+}
+
+impl Source {
+    pub fn of(kind: &'static Kind, metadata: &ObjectMeta) -> Source {
+        Source {
+            kind,
+            key: ObjectKey::of(metadata),
+            uid: metadata.uid.clone().unwrap_or_default(),
+        }
+    }
+}
+
+/// The reason why a namespace may not use a host.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Objection {
+    /// The host belongs to this object's namespace.
+    OwnedBy(Source),
+    /// The host has the name of a Service in this namespace, which does not exist.
+    Namespace(String),
+    /// An administrator has assigned the host to other namespaces.
+    Assigned,
+    /// It includes hosts or addresses of any namespace.
+    TooBroad,
+}
+
+/// An object's claim on something that belongs to another namespace.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Violation {
+    pub offender: Source,
+    /// For messages: `host shop.example.com`, `port 8443`, `address 10.43.0.7`.
+    pub subject: String,
+    pub objection: Objection,
+    /// Whether the claim is on a gateway, and not in the sidecars.
+    pub is_on_gateway: bool,
+}
+
+/// Orders claims, the earliest first: by store revision, and by creation time where revisions are not known.
+type Rank = (u64, Option<Timestamp>);
+
+/// The metadata of an object, as far as its claims depend on it.
+struct Claimant {
+    source: Source,
+    created: Rank,
+    /// Target, listener and revision of the claims that admission has recorded, by host.
+    recorded: BTreeMap<String, Vec<(String, String, u64)>>,
+    shares: Vec<String>,
+}
+
+impl Claimant {
+    fn of(kind: &'static Kind, metadata: &ObjectMeta) -> Claimant {
+        let annotation = |name: &str| Some(metadata.annotations.as_ref()?.get(name)?.as_str());
+        let revision = annotation(CREATE_REVISION_ANNOTATION).and_then(|it| it.parse().ok());
+        let version = metadata.resource_version.as_deref().unwrap_or_default();
+        let mut by_host: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        for (claim, revision) in recorded(annotation(CLAIMS_ANNOTATION), version) {
+            let of_host = by_host.entry(claim.host).or_default();
+            of_host.push((claim.target, claim.listener, revision));
+        }
+        Claimant {
+            source: Source::of(kind, metadata),
+            created: (
+                revision.unwrap_or(0),
+                metadata.creation_timestamp.as_ref().map(|it| it.0),
+            ),
+            recorded: by_host,
+            shares: shares(metadata),
+        }
+    }
+
+    /// Returns the rank of its claim on a host as the object writes it. `gateway` selects among a route's claims, and
+    /// `port` among a Gateway's.
+    fn rank(&self, host: &str, gateway: Option<&str>, port: Option<u32>) -> Rank {
+        let all = self.recorded.get(&host.to_ascii_lowercase());
+        let matching = all.into_iter().flatten().filter(|(target, listener, _)| {
+            gateway.is_none_or(|it| it == target)
+                && port.is_none_or(|it| listener.starts_with(&format!("{it}/")))
+        });
+        let revision = matching.map(|(_, _, revision)| *revision).max();
+        (revision.unwrap_or(self.created.0), self.created.1)
+    }
+}
+
+/// Returns the namespaces with which an object shares its hosts.
+pub fn shares(metadata: &ObjectMeta) -> Vec<String> {
+    let annotations = metadata.annotations.as_ref();
+    let value = annotations.and_then(|it| it.get(GRANT_ANNOTATION));
+    let all = value.into_iter().flat_map(|it| list(it));
+    all.map(str::to_owned).collect()
+}
+
+fn includes<'a>(namespaces: impl IntoIterator<Item = &'a String>, namespace: &str) -> bool {
+    let mut all = namespaces.into_iter();
+    all.any(|it| it == "*" || it == namespace)
+}
+
+/// A gateway's namespace, its labels, and whether it is a pod, which can have named ports.
+type GatewayKey = (String, BTreeMap<String, String>, bool);
+
+/// Owners computed since the last change of the objects that they depend on.
+#[derive(Debug, Default)]
+pub struct Cache {
+    mesh: OnceLock<mesh::MeshOwners>,
+    gateways: Mutex<BTreeMap<GatewayKey, Arc<GatewayOwners>>>,
+}
+
+fn mesh_owners(view: &View) -> &mesh::MeshOwners {
+    view.owners
+        .mesh
+        .get_or_init(|| mesh::MeshOwners::build(view))
+}
+
+fn gateway_owners(view: &View, workload: &Workload) -> Arc<GatewayOwners> {
+    let is_pod = view.pods.contains_key(&workload.key());
+    let key = (workload.namespace.clone(), workload.labels.clone(), is_pod);
+    let cached = || {
+        let locked = view.owners.gateways.lock();
+        locked.unwrap_or_else(PoisonError::into_inner)
+    };
+    if let Some(known) = cached().get(&key) {
+        return known.clone();
+    }
+    let built = Arc::new(GatewayOwners::build(view, workload));
+    let mut cached = cached();
+    if cached.len() >= MAX_CACHED_GATEWAYS {
+        cached.pop_first();
+    }
+    cached.insert(key, built.clone());
+    built
+}
+
+/// Returns the owners that a gateway's configuration has to respect: none unless the cluster enforces ownership.
+pub fn enforced(view: &View, workload: &Workload) -> Arc<GatewayOwners> {
+    match view.ownership.is_enforced {
+        true => gateway_owners(view, workload),
+        false => Arc::default(),
+    }
+}
+
+/// Returns all violations, whether or not the cluster enforces ownership.
+pub fn violations(view: &View) -> BTreeSet<Violation> {
+    let mut found = mesh::violations(view);
+    for workload in crate::gateway::workloads(view) {
+        found.extend(gateway_owners(view, &workload).violations(view));
+    }
+    found
+}

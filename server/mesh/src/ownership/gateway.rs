@@ -1,0 +1,402 @@
+//! The owners of hostnames and ports on one gateway. Gateways with separate proxies have separate owners.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use trireme_model::istio::VirtualService;
+use trireme_model::kinds;
+
+use super::owners::{Claim, Owners, assignment, is_catch_all};
+use super::{Claimant, Objection, Rank, Source, Violation, mesh};
+use crate::ObjectKey;
+use crate::gateway::{self, Server, Traffic, api, ingress};
+use crate::host;
+use crate::routing::complete_gateways;
+use crate::service::ANY_ADDRESS;
+use crate::view::View;
+use crate::workload::Workload;
+
+/// The default has no owners, and permits everything.
+#[derive(Debug, Default)]
+pub struct GatewayOwners {
+    is_active: bool,
+    owners: Owners,
+    claims: Vec<Claim>,
+    /// Gateways that may not use a port, and the object that has it.
+    displaced: BTreeMap<(Source, u32), Source>,
+}
+
+/// A server's use of a port.
+struct PortUse {
+    source: Source,
+    port: u32,
+    /// `None` where the server cannot share the port: it has no hostnames to tell connections apart by, or it binds one
+    /// address, which takes precedence over all others.
+    shares_with: Option<Traffic>,
+    rank: Rank,
+}
+
+/// Returns the name under which a host is claimed on a port.
+fn name(host: &str, port: u32) -> String {
+    match host {
+        "*" => format!("*:{port}"),
+        host => host.to_owned(),
+    }
+}
+
+fn claim(claimant: &Claimant, name: String, rank: Rank) -> Claim {
+    Claim {
+        source: claimant.source.clone(),
+        name,
+        order: (rank, rank),
+        is_route: true,
+        reserves_subdomains: true,
+        gateway_namespace: None,
+        is_invited: false,
+        shares: claimant.shares.clone(),
+    }
+}
+
+/// Collects the claims on one gateway.
+struct Collector<'a> {
+    view: &'a View,
+    /// By `namespace/name` of the Gateway that they are bound to.
+    virtual_services: BTreeMap<String, Vec<(&'a VirtualService, Rc<Claimant>)>>,
+    claims: Vec<Claim>,
+    ports: Vec<PortUse>,
+}
+
+impl<'a> Collector<'a> {
+    fn new(view: &'a View) -> Collector<'a> {
+        let mut virtual_services: BTreeMap<String, Vec<(&VirtualService, _)>> = BTreeMap::new();
+        for object in view.virtual_services.values() {
+            let claimant = Rc::new(Claimant::of(kinds::VIRTUAL_SERVICE, &object.metadata));
+            let mut gateways = object.spec.gateways.clone();
+            complete_gateways(&mut gateways, object.namespace());
+            for gateway in BTreeSet::from_iter(gateways) {
+                virtual_services
+                    .entry(gateway)
+                    .or_default()
+                    .push((object, claimant.clone()));
+            }
+        }
+        Collector {
+            view,
+            virtual_services,
+            claims: Vec::new(),
+            ports: Vec::new(),
+        }
+    }
+
+    fn add_ingresses(&mut self, workload: &Workload, http: &[u32], https: &[u32]) {
+        let all = ingress::of_workload(self.view, workload);
+        for ingress in all.iter().filter(|it| !it.is_orphaned()) {
+            let claimant = Claimant::of(kinds::INGRESS, &ingress.object.metadata);
+            let has_tls = ingress.tls().next().is_some();
+            let secure = https
+                .iter()
+                .filter(|_| has_tls)
+                .map(|it| (*it, Traffic::Tls));
+            for (port, traffic) in http.iter().map(|it| (*it, Traffic::Http)).chain(secure) {
+                self.ports.push(PortUse {
+                    source: claimant.source.clone(),
+                    port,
+                    shares_with: Some(traffic),
+                    rank: claimant.created,
+                });
+                for host in ingress.routed_hosts() {
+                    let rank = claimant.rank(host, None, None);
+                    self.claims.push(claim(&claimant, name(host, port), rank));
+                }
+            }
+            for host in ingress.tls().flat_map(|it| it.hosts.iter().flatten()) {
+                // Namespaces often have copies of one wildcard certificate, each for its own hosts.
+                self.claims.push(Claim {
+                    reserves_subdomains: false,
+                    ..claim(&claimant, host.clone(), claimant.rank(host, None, None))
+                });
+            }
+        }
+    }
+
+    fn add_server(&mut self, server: &Server) -> Option<()> {
+        let view = self.view;
+        let key = &server.source.key;
+        let gateway = match server.listener {
+            Some(_) => Claimant::of(server.source.kind, &view.api.gateways.get(key)?.metadata),
+            None => Claimant::of(server.source.kind, &view.gateways.get(key)?.metadata),
+        };
+        let rank_of = |host: &str| gateway.rank(host, None, Some(server.number));
+        let traffic = server.traffic();
+        let is_shared = traffic != Traffic::Tcp && server.bind == ANY_ADDRESS;
+        self.ports.push(PortUse {
+            source: gateway.source.clone(),
+            port: server.port,
+            shares_with: is_shared.then_some(traffic),
+            rank: server.hosts.iter().map(|(_, host)| rank_of(host)).min()?,
+        });
+        let mut admitted = BTreeSet::new();
+        for (within, written) in &server.hosts {
+            let rank = rank_of(written);
+            let host = if traffic == Traffic::Tcp {
+                "*"
+            } else {
+                written
+            };
+            if server.occupies(host) {
+                let mut own = claim(&gateway, name(host, server.port), rank);
+                (own.is_route, own.reserves_subdomains) = (false, false);
+                own.order.1 = Rank::default();
+                own.shares.extend((within != "*").then(|| within.clone()));
+                self.claims.push(own);
+            }
+            let routes = match server.listener {
+                Some(_) => self.api_routes(server),
+                None => self.istio_routes(server, within, written, &mut admitted),
+            };
+            for mut route in routes {
+                let is_offered = route.name == name(host, server.port)
+                    && route.source.key.namespace != key.namespace;
+                route.order.0 = route.order.0.max(rank);
+                route.reserves_subdomains = !is_offered;
+                route.gateway_namespace = Some(key.namespace.clone());
+                route.is_invited = is_offered && (server.listener.is_some() || within != "*");
+                if route.is_invited {
+                    // Only the owner shares a host.
+                    route.shares.clear();
+                }
+                self.claims.push(route);
+            }
+        }
+        Some(())
+    }
+
+    /// Returns the claims of the routes of a Gateway API listener.
+    fn api_routes(&self, server: &Server) -> Vec<Claim> {
+        let gateway = server.source.key.to_string();
+        let mut found = Vec::new();
+        for (route, hosts) in api::routes_of(self.view, server) {
+            let claimant = Claimant::of(route.kind, &route.object.metadata);
+            let rank_of = |written: &str| claimant.rank(written, Some(&gateway), None);
+            for host in BTreeSet::from_iter(hosts) {
+                let written = route.object.spec.hostnames.iter();
+                let rank = written
+                    .filter(|it| host::covers(it, host))
+                    .map(|it| rank_of(it))
+                    .min();
+                let rank = rank.unwrap_or_else(|| rank_of("*"));
+                found.push(claim(&claimant, name(host, server.port), rank));
+            }
+        }
+        found
+    }
+
+    /// Returns the claims of the VirtualServices that one host entry of a server admits. Those of TLS and TCP routes do
+    /// not depend on the entry: `admitted` has the VirtualServices whose claims an earlier entry has returned.
+    fn istio_routes(
+        &self,
+        server: &Server,
+        within: &str,
+        outer: &str,
+        admitted: &mut BTreeSet<ObjectKey>,
+    ) -> Vec<Claim> {
+        let mut found = Vec::new();
+        let bound = self
+            .virtual_services
+            .get(&server.gateway)
+            .into_iter()
+            .flatten();
+        for (object, claimant) in bound.filter(|(it, _)| within == "*" || within == it.namespace())
+        {
+            let rank_of = |written: &str| claimant.rank(written, Some(&server.gateway), None);
+            let mut add =
+                |host: &str, rank| found.push(claim(claimant, name(host, server.port), rank));
+            for written in &object.spec.hosts {
+                let inner = host::resolve(written, object.namespace());
+                let common = match (host::covers(outer, &inner), host::covers(&inner, outer)) {
+                    (true, _) => inner.as_str(),
+                    (false, true) => outer,
+                    (false, false) => continue,
+                };
+                let rank = rank_of(written);
+                if server.has_http_routes() {
+                    add(common, rank);
+                } else if !admitted.insert(claimant.source.key.clone()) {
+                    break;
+                } else if server.passes_tls() {
+                    let matches = object.spec.tls.iter().flat_map(|it| &it.r#match);
+                    for host in matches.flat_map(|it| &it.sni_hosts) {
+                        add(&host.to_ascii_lowercase(), rank.max(rank_of(host)));
+                    }
+                } else if !object.spec.tcp.is_empty() {
+                    // A TCP route gets every connection of the server.
+                    for host in server.connection_hosts() {
+                        add(host, rank);
+                    }
+                }
+            }
+        }
+        found
+    }
+}
+
+impl GatewayOwners {
+    pub(super) fn build(view: &View, workload: &Workload) -> GatewayOwners {
+        let http = gateway::workload_ports(view, workload, ingress::HTTP_PORT);
+        let https = gateway::workload_ports(view, workload, ingress::HTTPS_PORT);
+        let mut collector = Collector::new(view);
+        collector.add_ingresses(workload, &http, &https);
+        let istio = gateway::istio_servers(view, workload);
+        for server in istio.iter().chain(&api::servers(view, workload)) {
+            collector.add_server(server);
+        }
+        let Collector {
+            mut claims,
+            mut ports,
+            ..
+        } = collector;
+        let privileged = vec![view.mesh.root_namespace.clone(), workload.namespace.clone()];
+        // Ports 80 and 443 are for routing by hostname, whoever came first.
+        ports.sort_by_cached_key(|it| {
+            let is_usual = match it.shares_with {
+                Some(Traffic::Http) => http.contains(&it.port),
+                Some(Traffic::Tls) => https.contains(&it.port),
+                _ => false,
+            };
+            let is_privileged = privileged.contains(&it.source.key.namespace);
+            (!is_privileged, !is_usual, it.rank, it.source.clone())
+        });
+        let mut displaced = BTreeMap::new();
+        // Of each port, the first use by each namespace and kind of traffic.
+        let mut accepted: BTreeMap<u32, BTreeMap<(&str, Option<Traffic>), &PortUse>> =
+            BTreeMap::new();
+        for new in &ports {
+            let namespace = &new.source.key.namespace;
+            let on_port = accepted.entry(new.port).or_default();
+            let rival = on_port.values().find(|old| {
+                old.source.key.namespace != *namespace
+                    && (old.shares_with.is_none() || old.shares_with != new.shares_with)
+            });
+            match rival.filter(|_| !privileged.contains(namespace)) {
+                Some(old) => {
+                    drop(displaced.insert((new.source.clone(), new.port), old.source.clone()))
+                }
+                None => drop(
+                    on_port
+                        .entry((namespace.as_str(), new.shares_with))
+                        .or_insert(new),
+                ),
+            }
+        }
+        // A displaced server does not keep the catch-all of its port from those who have the port.
+        let displaced_names: BTreeSet<(&str, String)> = displaced
+            .keys()
+            .map(|(source, port)| (source.key.namespace.as_str(), name("*", *port)))
+            .collect();
+        claims.retain(|it| {
+            let gateway = it
+                .gateway_namespace
+                .as_ref()
+                .unwrap_or(&it.source.key.namespace);
+            !is_catch_all(&it.name)
+                || !displaced_names.contains(&(gateway.as_str(), it.name.clone()))
+        });
+        GatewayOwners {
+            is_active: true,
+            owners: Owners::decide(&claims, privileged),
+            claims,
+            displaced,
+        }
+    }
+
+    fn check(&self, view: &View, namespace: &str, name: &str) -> Result<(), Objection> {
+        if !self.is_active || self.owners.is_privileged(namespace) {
+            return Ok(());
+        }
+        assignment(view, namespace, name)
+            .or_else(|| mesh::check_service_host(view, namespace, name))
+            .unwrap_or_else(|| self.owners.check(namespace, name))
+    }
+
+    /// Returns whether a namespace may receive the traffic for a host on a port of the workload.
+    pub fn permits(&self, view: &View, namespace: &str, host: &str, port: u32) -> bool {
+        !self.is_active || {
+            let name = name(&host.to_ascii_lowercase(), port);
+            self.check(view, namespace, &name).is_ok()
+        }
+    }
+
+    /// Removes the hosts that a server may not have. Returns `None` if that leaves nothing of it.
+    pub fn restrict(&self, view: &View, mut server: Server) -> Option<Server> {
+        if !self.is_active {
+            return Some(server);
+        }
+        if self
+            .displaced
+            .contains_key(&(server.source.clone(), server.port))
+        {
+            return None;
+        }
+        if server.traffic() != Traffic::Tcp {
+            let mut hosts = std::mem::take(&mut server.hosts);
+            let namespace = &server.source.key.namespace;
+            hosts.retain(|(_, host)| {
+                !server.occupies(host) || self.permits(view, namespace, host, server.port)
+            });
+            server.hosts = hosts;
+        }
+        (!server.hosts.is_empty()).then_some(server)
+    }
+
+    /// Returns the hosts and wildcards that have an owner. A wider wildcard of another namespace must not get their traffic.
+    pub fn owned_hosts<'a>(&'a self, view: &'a View) -> BTreeSet<&'a str> {
+        let assigned = view.ownership.assigned.keys().filter(|_| self.is_active);
+        let all = self.owners.names().chain(assigned);
+        all.map(String::as_str)
+            .filter(|it| !is_catch_all(it))
+            .collect()
+    }
+
+    /// Returns the claims that their namespaces may make.
+    pub(super) fn permitted_claims<'a>(
+        &'a self,
+        view: &'a View,
+    ) -> impl Iterator<Item = &'a Claim> {
+        let claims = self.claims.iter();
+        claims.filter(|it| self.check(view, &it.source.key.namespace, &it.name).is_ok())
+    }
+
+    /// Returns each host that is routed through a Gateway, with the namespace of that Gateway.
+    pub fn attachments<'a>(&'a self, view: &'a View) -> BTreeSet<(&'a str, &'a str)> {
+        let claims = self.permitted_claims(view);
+        claims
+            .filter_map(|it| Some((it.name.as_str(), it.gateway_namespace.as_deref()?)))
+            .collect()
+    }
+
+    pub(super) fn violations(&self, view: &View) -> Vec<Violation> {
+        let violation = |offender: &Source, subject, objection| Violation {
+            offender: offender.clone(),
+            subject,
+            objection,
+            is_on_gateway: true,
+        };
+        let of_hosts = self.claims.iter().filter_map(|it| {
+            let objection = self.check(view, &it.source.key.namespace, &it.name).err()?;
+            let host = if is_catch_all(&it.name) {
+                "*"
+            } else {
+                &it.name
+            };
+            Some(violation(&it.source, format!("host {host}"), objection))
+        });
+        let of_ports = self.displaced.iter().map(|((source, port), owner)| {
+            violation(
+                source,
+                format!("target port {port}"),
+                Objection::OwnedBy(owner.clone()),
+            )
+        });
+        of_hosts.chain(of_ports).collect()
+    }
+}

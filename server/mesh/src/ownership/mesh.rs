@@ -1,0 +1,328 @@
+//! The owners of hosts and addresses in the mesh: what a namespace's VirtualServices and ServiceEntries may do to the
+//! sidecars of other namespaces.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use trireme_model::kinds;
+use trireme_model::range::Range;
+
+use super::owners::{Claim, Owners, assignment, is_catch_all, is_too_broad};
+use super::{Claimant, Objection, Source, Violation, gateway_owners, includes, mesh_owners};
+use crate::ObjectKey;
+use crate::host::{self, CLUSTER_DOMAIN};
+use crate::protocol::Treatment;
+use crate::routing::MESH_GATEWAY;
+use crate::service::{ANY_ADDRESS, Origin, Service, Visibility};
+use crate::view::{View, address_range};
+use crate::workload::Role;
+
+/// Services that are told about one wildcard that covers them. `*` covers every Service of the cluster.
+const MAX_REPORTED_PER_WILDCARD: usize = 16;
+
+#[derive(Debug)]
+pub struct MeshOwners {
+    /// Of hosts that are no Service's: by the claims of ServiceEntries, and those on the ingress gateway.
+    external: Owners,
+    ingress_hosts: BTreeSet<String>,
+    /// The addresses of ServiceEntries, the earliest claim first.
+    entry_addresses: Vec<(Range, Source)>,
+    /// ServiceEntries that would capture connections to others, by address or port.
+    capturing: BTreeMap<ObjectKey, (String, Objection)>,
+}
+
+impl MeshOwners {
+    pub fn build(view: &View) -> MeshOwners {
+        let mut claims: Vec<Claim> = Vec::new();
+        if let Some(workload) = crate::gateway::ingress::workload(view) {
+            let owners = gateway_owners(view, &workload);
+            let permitted = owners.permitted_claims(view);
+            claims.extend(permitted.filter(|it| !is_catch_all(&it.name)).cloned());
+        }
+        let ingress_hosts = claims.iter().map(|it| it.name.clone()).collect();
+        let mut addresses = Vec::new();
+        for entry in view.service_entries.values() {
+            let claimant = Claimant::of(kinds::SERVICE_ENTRY, &entry.metadata);
+            let services = view
+                .registry
+                .of_source(Origin::ServiceEntry, &claimant.source.key);
+            let namespace = entry.namespace();
+            if !services
+                .iter()
+                .any(|it| is_exported(&it.visibility, namespace))
+            {
+                continue;
+            }
+            for host in &entry.spec.hosts {
+                let rank = claimant.rank(host, None, None);
+                claims.push(Claim {
+                    source: claimant.source.clone(),
+                    name: host.to_ascii_lowercase(),
+                    order: (rank, rank),
+                    is_route: true,
+                    reserves_subdomains: false,
+                    gateway_namespace: None,
+                    is_invited: false,
+                    shares: claimant.shares.clone(),
+                });
+            }
+            for address in &entry.spec.addresses {
+                let rank = claimant.rank(address, None, None);
+                addresses
+                    .extend(address_range(address).map(|it| (rank, claimant.source.clone(), it)));
+            }
+        }
+        addresses.sort();
+        let addresses = addresses.into_iter();
+        let mut owners = MeshOwners {
+            external: Owners::decide(&claims, vec![view.mesh.root_namespace.clone()]),
+            ingress_hosts,
+            entry_addresses: addresses
+                .map(|(_, source, range)| (range, source))
+                .collect(),
+            capturing: BTreeMap::new(),
+        };
+        for key in view.service_entries.keys() {
+            let service = view.registry.of_source(Origin::ServiceEntry, key).first();
+            if let Some(found) = service.and_then(|it| owners.captured_by(view, it)) {
+                owners.capturing.insert(key.clone(), found);
+            }
+        }
+        owners
+    }
+
+    /// Returns what a ServiceEntry would capture that is not its own.
+    fn captured_by(&self, view: &View, entry: &Service) -> Option<(String, Objection)> {
+        if entry.namespace == view.mesh.root_namespace {
+            return None;
+        }
+        let by_endpoint =
+            entry.is_headless() && !(entry.endpoints.is_empty() && entry.selector.is_empty());
+        if entry.address() == ANY_ADDRESS && !by_endpoint {
+            // Without an address or a name on the wire, its listener takes every connection to the port.
+            let opaque = entry.ports.iter().find(|it| {
+                matches!(it.protocol.treatment(), Treatment::Tcp | Treatment::Auto)
+                    && !it.protocol.is_tls()
+            });
+            if let Some(port) = opaque {
+                let subject = format!("TCP port {} without spec.addresses", port.number);
+                return Some((subject, Objection::TooBroad));
+            }
+        }
+        entry.addresses.iter().find_map(|address| {
+            let objection = self.check_address(view, &entry.namespace, address).err()?;
+            Some((format!("address {address}"), objection))
+        })
+    }
+
+    fn check_address(&self, view: &View, namespace: &str, address: &str) -> Result<(), Objection> {
+        let Some(range) = address_range(address) else {
+            return Ok(());
+        };
+        for (host, services) in view.registry.all() {
+            let of_kubernetes = services.iter().filter(|it| it.origin == Origin::Kubernetes);
+            let mut addresses = of_kubernetes.flat_map(|it| &it.addresses);
+            if addresses.any(|it| address_range(it).is_some_and(|it| it.meets(&range))) {
+                assignment(view, namespace, host)
+                    .or_else(|| check_service_host(view, namespace, host))
+                    .unwrap_or(Ok(()))?;
+            }
+        }
+        if view
+            .node_ranges
+            .values()
+            .flatten()
+            .any(|it| it.meets(&range))
+        {
+            return Err(Objection::TooBroad);
+        }
+        let first = self.entry_addresses.iter().find(|(it, _)| it.meets(&range));
+        match first.filter(|(_, source)| source.key.namespace != namespace) {
+            Some((_, source)) => Err(Objection::OwnedBy(source.clone())),
+            None => Ok(()),
+        }
+    }
+}
+
+fn is_exported(visibility: &Visibility, namespace: &str) -> bool {
+    match visibility {
+        Visibility::Everywhere => true,
+        Visibility::Nowhere => false,
+        Visibility::In(all) => all.iter().any(|it| it != namespace),
+    }
+}
+
+/// Checks a host below `NAMESPACE.svc.cluster.local`. Returns `None` for any other host.
+pub fn check_service_host(
+    view: &View,
+    namespace: &str,
+    host: &str,
+) -> Option<Result<(), Objection>> {
+    let rest = host.trim_end_matches('.').strip_suffix(CLUSTER_DOMAIN)?;
+    let mut labels = rest.strip_suffix(".svc.")?.rsplit('.');
+    let owner = labels.next().filter(|it| !host::is_wildcard(it))?;
+    if owner == namespace {
+        return Some(Ok(()));
+    }
+    let key = ObjectKey::new(owner, labels.next().unwrap_or_default());
+    Some(match view.service_owners.get(&key) {
+        Some((_, shares)) if includes(shares, namespace) => Ok(()),
+        Some((source, _)) => Err(Objection::OwnedBy(source.clone())),
+        None => Err(Objection::Namespace(key.namespace)),
+    })
+}
+
+/// Returns the full name of a host that is a Service's short name: `web.shop` or `web.shop.svc`.
+fn expanded(view: &View, host: &str) -> Option<String> {
+    if host.ends_with(".svc") {
+        return Some(format!("{host}.{CLUSTER_DOMAIN}"));
+    }
+    let mut labels = host.rsplit('.');
+    let key = ObjectKey::new(labels.next()?, labels.next()?);
+    let is_service = view.service_owners.contains_key(&key);
+    is_service.then(|| format!("{host}.svc.{CLUSTER_DOMAIN}"))
+}
+
+/// Checks whether a namespace may route a host for the clients of other namespaces.
+fn check(view: &View, namespace: &str, host: &str) -> Result<(), Objection> {
+    if namespace == view.mesh.root_namespace {
+        return Ok(());
+    }
+    let host = host.trim_end_matches('.');
+    let full = expanded(view, host);
+    let host = full.as_deref().unwrap_or(host);
+    let decided = assignment(view, namespace, host).filter(|_| !is_catch_all(host));
+    if let Some(decided) = decided.or_else(|| check_service_host(view, namespace, host)) {
+        return decided;
+    }
+    let owners = mesh_owners(view);
+    if address_range(host).is_some() {
+        return owners.check_address(view, namespace, host);
+    }
+    // A name without a dot means a Service in each client's own namespace.
+    let covers_services = host::matches(host, &format!("*.svc.{CLUSTER_DOMAIN}"));
+    if !host.contains('.') || is_too_broad(host) || covers_services {
+        return Err(Objection::TooBroad);
+    }
+    if host::is_wildcard(host) {
+        for below in owners
+            .ingress_hosts
+            .iter()
+            .filter(|it| host::covers(host, it))
+        {
+            owners.external.check(namespace, below)?;
+        }
+    }
+    owners.external.check(namespace, host)
+}
+
+/// Returns whether a VirtualService of `namespace` applies to the requests for `host` that a sidecar in `client` sends.
+pub fn may_route(view: &View, namespace: &str, client: &str, host: &str) -> bool {
+    if !view.ownership.is_enforced || namespace == client || namespace == view.mesh.root_namespace {
+        return true;
+    }
+    let mut services = view.registry.of_host(host).iter();
+    let is_clients_entry =
+        services.any(|it| it.origin == Origin::ServiceEntry && it.namespace == client);
+    !is_clients_entry && check(view, namespace, &host.to_ascii_lowercase()).is_ok()
+}
+
+/// Returns whether a client's own VirtualService for `host` goes before those of other namespaces. It has no effect
+/// elsewhere, so it does not compete with them by age.
+pub fn prefers_own_route(view: &View, client: &str, host: &str) -> bool {
+    view.ownership.is_enforced && check(view, client, host).is_err()
+}
+
+/// Returns whether an object of `namespace` may capture the connections from `client` to an address or CIDR.
+pub fn may_capture(view: &View, namespace: &str, client: &str, address: &str) -> bool {
+    !view.ownership.is_enforced
+        || namespace == client
+        || namespace == view.mesh.root_namespace
+        || mesh_owners(view)
+            .check_address(view, namespace, address)
+            .is_ok()
+}
+
+/// Returns whether a proxy in `client` may see a service that is exported to it.
+pub fn is_visible(view: &View, service: &Service, client: &str, role: Role) -> bool {
+    if !view.ownership.is_enforced
+        || service.origin == Origin::Kubernetes
+        || service.namespace == client
+    {
+        return true;
+    }
+    // Only sidecars intercept connections by address.
+    check(view, &service.namespace, &service.host).is_ok()
+        && (role != Role::Sidecar || !mesh_owners(view).capturing.contains_key(&service.source))
+}
+
+/// Returns the violations of VirtualServices and ServiceEntries that are exported to other namespaces.
+pub fn violations(view: &View) -> BTreeSet<Violation> {
+    let mut found = BTreeSet::new();
+    let mut add = |offender: &Source, subject: String, objection: Objection| {
+        found.insert(Violation {
+            offender: offender.clone(),
+            subject,
+            objection,
+            is_on_gateway: false,
+        });
+    };
+    for (key, object) in &view.virtual_services {
+        let spec = &object.spec;
+        let export_to = match spec.export_to.is_empty() {
+            true => &view.mesh.default_virtual_service_export_to,
+            false => &spec.export_to,
+        };
+        let visibility = Visibility::read(export_to.iter().map(String::as_str), &key.namespace);
+        let is_in_mesh =
+            spec.gateways.is_empty() || spec.gateways.iter().any(|it| it == MESH_GATEWAY);
+        if !is_in_mesh
+            || !is_exported(&visibility, &key.namespace)
+            || key.namespace == view.mesh.root_namespace
+        {
+            continue;
+        }
+        let source = Source::of(kinds::VIRTUAL_SERVICE, &object.metadata);
+        let tls = || spec.tls.iter().flat_map(|it| &it.r#match);
+        let hosts = spec
+            .hosts
+            .iter()
+            .map(|it| host::resolve(it, &key.namespace));
+        let server_names = tls().flat_map(|it| &it.sni_hosts);
+        for host in hosts.chain(server_names.map(|it| it.to_ascii_lowercase())) {
+            for objection in objections(view, &key.namespace, &host) {
+                add(&source, format!("host {host}"), objection);
+            }
+        }
+        let tcp = spec.tcp.iter().flat_map(|it| &it.r#match);
+        let subnets = tcp.flat_map(|it| &it.destination_subnets);
+        for subnet in subnets.chain(tls().flat_map(|it| &it.destination_subnets)) {
+            if let Err(objection) = mesh_owners(view).check_address(view, &key.namespace, subnet) {
+                add(&source, format!("address {subnet}"), objection);
+            }
+        }
+    }
+    for (key, object) in &view.service_entries {
+        let source = Source::of(kinds::SERVICE_ENTRY, &object.metadata);
+        let services = view.registry.of_source(Origin::ServiceEntry, key).iter();
+        for service in services.filter(|it| is_exported(&it.visibility, &key.namespace)) {
+            for objection in objections(view, &key.namespace, &service.host) {
+                add(&source, format!("host {}", service.host), objection);
+            }
+            if let Some((subject, objection)) = mesh_owners(view).capturing.get(key) {
+                add(&source, subject.clone(), objection.clone());
+            }
+        }
+    }
+    found
+}
+
+/// Returns the objections to a host, and for a wildcard those to the hosts that it covers.
+fn objections(view: &View, namespace: &str, host: &str) -> Vec<Objection> {
+    let mut found: Vec<Objection> = check(view, namespace, host).err().into_iter().collect();
+    if host::is_wildcard(host) && !found.is_empty() {
+        let covered = view.registry.all().filter(|(it, _)| host::covers(host, it));
+        let owned = covered.filter_map(|(it, _)| check(view, namespace, it).err());
+        found.extend(owned.take(MAX_REPORTED_PER_WILDCARD));
+    }
+    found
+}

@@ -1,0 +1,103 @@
+//! The parts of Namespaces, Services and Nodes that host ownership depends on.
+
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1 as core;
+use serde_json::Value;
+use trireme_decide::ObjectKey;
+use trireme_model::ingress::classes::{FORMER_CLASSES_ANNOTATION, former_classes};
+use trireme_model::istio::host_ownership::{CLAIMING_KINDS, SETTINGS_NAMESPACE};
+use trireme_model::kinds::{self, Kind};
+use trireme_model::meta;
+use trireme_model::range::Range;
+
+use super::View;
+use super::ingress::SERVING;
+use crate::ownership::{Cache, Settings, Source, shares};
+use crate::routing::MESH_GATEWAY;
+use crate::stale::{Stale, Types};
+
+/// Parses a CIDR, or an address as the CIDR that contains only it.
+pub fn address_range(text: &str) -> Option<Range> {
+    match text.parse::<IpAddr>() {
+        Ok(IpAddr::V4(address)) => format!("{address}/32").parse().ok(),
+        Ok(IpAddr::V6(address)) => format!("{address}/128").parse().ok(),
+        Err(_) => text.parse().ok(),
+    }
+}
+
+impl View {
+    /// Reads the cluster's settings, if this is the Namespace that has them.
+    pub(super) fn update_settings(&mut self, name: &str, namespace: Option<&Value>) -> Stale {
+        if name != SETTINGS_NAMESPACE {
+            return Stale::default();
+        }
+        let settings = namespace.map(Settings::read).unwrap_or_default();
+        let former = namespace.and_then(|it| meta::annotation(it, FORMER_CLASSES_ANNOTATION));
+        let former = former
+            .and_then(|it| former_classes(it).ok())
+            .unwrap_or_default();
+        let changed = self.ownership != settings || self.ingress_classes.former != former;
+        self.ownership = settings;
+        self.ingress_classes.former = former;
+        Stale::when(changed, Types::ALL)
+    }
+
+    /// Returns whether the Service as an owner of hosts has changed.
+    pub(super) fn update_service_owner(
+        &mut self,
+        key: &ObjectKey,
+        service: Option<&core::Service>,
+    ) -> bool {
+        let after = service.map(|it| {
+            (
+                Source::of(kinds::SERVICE, &it.metadata),
+                shares(&it.metadata),
+            )
+        });
+        let before = self.service_owners.remove(key);
+        let changed = before != after;
+        self.service_owners
+            .extend(after.map(|it| (key.clone(), it)));
+        changed
+    }
+
+    pub(super) fn update_node_ranges(&mut self, name: &str, node: Option<&core::Node>) -> Stale {
+        let spec = node.and_then(|it| it.spec.as_ref());
+        let cidrs = spec
+            .into_iter()
+            .flat_map(|it| it.pod_cidrs.iter().flatten().chain(&it.pod_cidr));
+        let status = node.and_then(|it| it.status.as_ref());
+        let addresses = status
+            .into_iter()
+            .flat_map(|it| it.addresses.iter().flatten());
+        let all = cidrs.chain(addresses.map(|it| &it.address));
+        let after: Vec<Range> = all.filter_map(|it| address_range(it)).collect();
+        let changed = self.node_ranges.remove(name).unwrap_or_default() != after;
+        if !after.is_empty() {
+            self.node_ranges.insert(name.to_owned(), after);
+        }
+        Stale::when(changed, Types::LISTENERS.and(Types::ROUTES))
+    }
+
+    /// Returns whether a change of this object can change the owner of a host.
+    pub(super) fn claims_hosts(&self, kind: &Kind, key: &ObjectKey) -> bool {
+        match kind == kinds::VIRTUAL_SERVICE {
+            true => self
+                .virtual_services
+                .get(key)
+                .is_some_and(|it| it.spec.gateways.iter().any(|it| it != MESH_GATEWAY)),
+            false => CLAIMING_KINDS.contains(&kind),
+        }
+    }
+
+    /// Drops the cached owners after a change. A new owner changes what the objects of other namespaces contribute.
+    pub(super) fn invalidate_owners(&mut self, claims_hosts: bool, stale: &mut Stale) {
+        if stale.types.meets(Types::LISTENERS.and(Types::ROUTES)) {
+            self.owners = Cache::default();
+            if claims_hosts && self.ownership.is_enforced {
+                stale.types = stale.types.and(SERVING);
+            }
+        }
+    }
+}
