@@ -1,19 +1,22 @@
 //! The mesh's part of every server: its view of the objects, and who may ask for what.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Extensions, Status};
-use trireme_api::{Identity, MeshToken};
+use trireme_api::{Api, Identity, MeshToken};
 use trireme_decide::{Change, ObjectKey};
 use trireme_mesh::Mesh;
+use trireme_model::istio::host_ownership::{CLAIMING_KINDS, CREATE_REVISION_ANNOTATION};
 use trireme_model::kinds::Kind;
+use trireme_model::{Value, meta};
 use trireme_raft::Replica;
-use trireme_state::EventKind;
+use trireme_state::{EventKind, KeyValue};
 use trireme_xds::NodeId;
 use trireme_xds::pb::envoy::config::core::v3::Node;
+use trireme_xds_server::mesh::{Identify, Principal};
 use trireme_xds_server::{Admit, MeshSource};
 
 use crate::stored::{self, object};
@@ -23,11 +26,14 @@ use crate::stored::{self, object};
 const RELOAD_PAUSE: Duration = Duration::from_millis(100);
 /// Where a service account token names the pod that it is bound to.
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
+/// The keys of all roles and bindings begin with this.
+const RBAC_PREFIX: &[u8] = b"/registry/rbac.authorization.k8s.io/";
 
 /// Feeds `source` with this replica's objects until `ended`. `conditions` is marked as changed
 /// when conditions of objects are to be looked at again.
 pub async fn follow(
     replica: Arc<Replica>,
+    api: Weak<Api>,
     source: MeshSource,
     conditions: watch::Sender<u64>,
     ended: CancellationToken,
@@ -35,7 +41,7 @@ pub async fn follow(
     let mut again = false;
     loop {
         tokio::select! {
-            error = follow_once(&replica, &source, &conditions, again) => {
+            error = follow_once(&replica, &api, &source, &conditions, again) => {
                 tracing::debug!(error, "reading the mesh's objects anew");
             }
             () = ended.cancelled() => return,
@@ -51,6 +57,7 @@ pub async fn follow(
 /// Lists, then watches; answers why it ended.
 async fn follow_once(
     replica: &Replica,
+    api: &Weak<Api>,
     source: &MeshSource,
     conditions: &watch::Sender<u64>,
     again: bool,
@@ -70,7 +77,7 @@ async fn follow_once(
         all.extend(
             kvs.iter()
                 .filter(|kv| std::str::from_utf8(&kv.key).is_ok_and(|key| is_read(kind, key)))
-                .filter_map(|kv| Some((*kind, Change::Upsert(object(kv)?)))),
+                .filter_map(|kv| Some((*kind, Change::Upsert(read(kind, kv)?)))),
         );
     }
     let mut watch = match stored::watch(replica, revision) {
@@ -88,12 +95,22 @@ async fn follow_once(
             Ok(batch) => batch,
             Err(error) => return error.to_string(),
         };
+        if batch
+            .events
+            .iter()
+            .any(|it| it.kv.key.starts_with(RBAC_PREFIX))
+            && let Some(api) = api.upgrade()
+        {
+            // Before the objects of this batch, so that a revoked client does not get a Secret that changed after that.
+            api.wait_for_rbac(batch.revision).await;
+            source.reauthorize();
+        }
         let changes = batch.events.iter().filter_map(|event| {
             let key = std::str::from_utf8(&event.kv.key).ok()?;
             let kind = kinds.iter().find(|kind| kind.parse_key(key).is_some());
             let kind = kind.filter(|kind| is_read(kind, key))?;
             let change = match event.kind {
-                EventKind::Put => Change::Upsert(object(&event.kv)?),
+                EventKind::Put => Change::Upsert(read(kind, &event.kv)?),
                 EventKind::Delete => Change::Delete(stored::key(kind, &event.kv)?),
             };
             Some((*kind, change))
@@ -107,6 +124,39 @@ async fn follow_once(
         }
     }
     "the replica has stopped".to_owned()
+}
+
+/// Returns a stored object; one that claims hosts gets its create revision, which orders the claims.
+fn read(kind: &Kind, kv: &KeyValue) -> Option<Value> {
+    let mut value = object(kv)?;
+    if CLAIMING_KINDS.contains(&kind) {
+        let revision = kv.create_revision.to_string();
+        meta::set_annotation(&mut value, CREATE_REVISION_ANNOTATION, &revision);
+    }
+    Some(value)
+}
+
+/// Describes the client of a stream that [`admit`] has let in.
+pub fn identify(api: &Arc<Api>) -> Identify {
+    // The API owns the discovery service, which owns this function.
+    let api = Arc::downgrade(api);
+    Box::new(move |extensions: &Extensions| {
+        let (api, identity) = (api.clone(), extensions.get::<Identity>()?.clone());
+        let account = identity.service_account().filter(|_| !identity.is_master());
+        let account = account.map(|(_, name)| name.to_owned());
+        Some(Principal {
+            is_pod: account.is_some()
+                && identity
+                    .extra
+                    .get(POD_NAME)
+                    .is_some_and(|it| !it.is_empty()),
+            service_account: account,
+            may_read: Box::new(move |secret| {
+                let api = api.upgrade();
+                api.is_some_and(|it| it.may_get_secret(&identity, &secret.namespace, &secret.name))
+            }),
+        })
+    })
 }
 
 fn is_read(kind: &Kind, key: &str) -> bool {

@@ -5,12 +5,16 @@
 //! never for those who cannot take it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{
+    Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+};
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tonic::Extensions;
+use trireme_mesh::secret::Requester;
 use trireme_mesh::{
-    Affected, Authority, Change, Mesh, Scope, Sight, Stale, Subscription, Types,
+    Affected, Authority, Change, Mesh, ObjectKey, Scope, Sight, Stale, Subscription, Types,
     Workload as MeshWorkload,
 };
 use trireme_model::kinds::Kind as ObjectKind;
@@ -36,6 +40,19 @@ pub struct Order {
 /// Makes a certificate and its key, both in PEM; the key is empty where there is a request.
 pub type Issue = Box<dyn Fn(&Order) -> Option<(Vec<u8>, Vec<u8>)> + Send + Sync>;
 
+/// The authenticated client of a stream.
+pub struct Principal {
+    /// `None` for an administrator.
+    pub service_account: Option<String>,
+    /// Its token is bound to the pod that its node names.
+    pub is_pod: bool,
+    /// Returns whether RBAC lets it `get` a Secret at this moment.
+    pub may_read: Box<dyn Fn(&ObjectKey) -> bool + Send + Sync>,
+}
+
+/// Finds the principal in the extensions of a stream's request.
+pub type Identify = Box<dyn Fn(&Extensions) -> Option<Principal> + Send + Sync>;
+
 /// Shared by all streams of a server.
 #[derive(Clone, Default)]
 pub struct MeshSource {
@@ -46,6 +63,7 @@ pub struct MeshSource {
 struct Shared {
     state: RwLock<State>,
     issue: OnceLock<Issue>,
+    identify: OnceLock<Identify>,
     /// The newest generation.
     changes: watch::Sender<u64>,
 }
@@ -73,6 +91,22 @@ impl MeshSource {
         let _ = self.shared.issue.set(issue);
     }
 
+    /// Sets how clients are identified. A client without a principal gets no Secrets.
+    pub fn identify_by(&self, identify: Identify) {
+        // Set once, when the server is assembled.
+        let _ = self.shared.identify.set(identify);
+    }
+
+    /// Has every stream authorize its Secrets again, after a change of RBAC.
+    pub fn reauthorize(&self) {
+        let state = self.shared.state.write();
+        let stale = Stale {
+            types: Types::SECRETS,
+            ..Stale::default()
+        };
+        self.announce(state.unwrap_or_else(PoisonError::into_inner), stale);
+    }
+
     /// Takes in a batch of changes as one and wakes the streams. Answers what it made stale.
     /// Objects that cannot be understood are logged and leave things as they were.
     pub fn apply(&self, batch: impl IntoIterator<Item = (&'static ObjectKind, Change)>) -> Stale {
@@ -88,12 +122,16 @@ impl MeshSource {
                 Err(error) => tracing::warn!(%error, "an object of the mesh cannot be understood"),
             }
         }
-        if all.is_empty() {
-            return all;
+        if !all.is_empty() {
+            self.announce(state, all.clone());
         }
+        all
+    }
+
+    fn announce(&self, mut state: RwLockWriteGuard<'_, State>, stale: Stale) {
         state.generation += 1;
         let generation = state.generation;
-        state.stales.push_back((generation, all.clone()));
+        state.stales.push_back((generation, stale));
         if state.stales.len() > STALES_REMEMBERED
             && let Some((oldest, _)) = state.stales.pop_front()
         {
@@ -101,7 +139,6 @@ impl MeshSource {
         }
         drop(state);
         self.shared.changes.send_replace(generation);
-        all
     }
 
     /// From now on workloads are answered.
@@ -148,6 +185,37 @@ impl Shared {
 
 impl Source for MeshSource {
     fn workload(&self, node: &Node) -> Result<Arc<dyn Workload>, SourceError> {
+        self.member(node, None)
+    }
+
+    fn workload_for(
+        &self,
+        node: &Node,
+        extensions: &Extensions,
+    ) -> Result<Arc<dyn Workload>, SourceError> {
+        let identify = self.shared.identify.get();
+        self.member(node, identify.and_then(|it| it(extensions)))
+    }
+}
+
+/// Returns whether a workload is one that the principal has proven to be. A pod's labels come from the pod and never from
+/// the client, and a name that a client chose gives it nothing of a pod that another service account creates later.
+fn is_proven(mesh: &Mesh, workload: &MeshWorkload, principal: Option<&Principal>) -> bool {
+    principal.is_none_or(|principal| match mesh.view().pods.get(&workload.key()) {
+        Some(pod) => principal
+            .service_account
+            .as_ref()
+            .is_none_or(|it| *it == pod.service_account),
+        None => !principal.is_pod,
+    })
+}
+
+impl MeshSource {
+    fn member(
+        &self,
+        node: &Node,
+        principal: Option<Principal>,
+    ) -> Result<Arc<dyn Workload>, SourceError> {
         let state = self.shared.read();
         if !state.complete {
             return Err(SourceError::NotReady(
@@ -156,10 +224,17 @@ impl Source for MeshSource {
         }
         let workload = state.mesh.workload(node);
         let workload = workload.map_err(|error| SourceError::Node(error.to_string()))?;
+        if !is_proven(&state.mesh, &workload, principal.as_ref()) {
+            return Err(SourceError::NotReady(format!(
+                "this server has not seen pod {} with the client's service account yet; try again",
+                workload.key()
+            )));
+        }
         let sight = state.mesh.scope(&workload).sight;
         Ok(Arc::new(Member {
             shared: self.shared.clone(),
             node: node.clone(),
+            principal,
             made: Mutex::new(Made {
                 workload,
                 sight,
@@ -180,6 +255,7 @@ impl Source for MeshSource {
 struct Member {
     shared: Arc<Shared>,
     node: Node,
+    principal: Option<Principal>,
     made: Mutex<Made>,
 }
 
@@ -232,10 +308,11 @@ impl Workload for Member {
             return;
         }
         let mut made = self.made();
-        made.catch_up(&state, &self.node);
+        made.catch_up(&state, &self.node, self.principal.as_ref());
         at(&mut Seen {
             mesh: &state.mesh,
             issue: self.shared.issue.get(),
+            principal: self.principal.as_ref(),
             made: &mut made,
             scope: None,
         });
@@ -243,7 +320,7 @@ impl Workload for Member {
 }
 
 impl Made {
-    fn catch_up(&mut self, state: &State, node: &Node) {
+    fn catch_up(&mut self, state: &State, node: &Node, principal: Option<&Principal>) {
         if self.seen == state.generation {
             return;
         }
@@ -262,7 +339,9 @@ impl Made {
         self.seen = state.generation;
         let affected = affected.unwrap_or_else(|| {
             // Its own pod has changed, or too much has: labels and place are read anew.
-            if let Ok(workload) = state.mesh.workload(node) {
+            if let Ok(workload) = state.mesh.workload(node)
+                && is_proven(&state.mesh, &workload, principal)
+            {
                 self.workload = workload;
             }
             Affected {
@@ -298,12 +377,31 @@ impl Made {
 struct Seen<'a> {
     mesh: &'a Mesh,
     issue: Option<&'a Issue>,
+    principal: Option<&'a Principal>,
     made: &'a mut Made,
     /// Found once: a stream that begins asks for the endpoints of every cluster.
     scope: Option<Arc<Scope>>,
 }
 
 impl Seen<'_> {
+    fn secret(&mut self, name: &str) -> Option<Arc<Resource>> {
+        let principal = self.principal;
+        if !is_proven(self.mesh, &self.made.workload, principal) {
+            return None;
+        }
+        if name == trireme_mesh::mutual::OWN {
+            return self.own();
+        }
+        let requester = Requester {
+            is_pod: principal.is_some_and(|it| it.is_pod),
+            may_read: &|key| principal.is_some_and(|it| (it.may_read)(key)),
+        };
+        let names = Subscription::Names(BTreeSet::from([name.to_owned()]));
+        let found = self.mesh.secrets(&self.made.workload, &names, &requester);
+        let found = found.into_iter().find(|resource| resource.name == name);
+        found.map(|resource| Arc::new(resource_of(Kind::Secret, resource)))
+    }
+
     /// The workload's own certificate.
     fn own(&mut self) -> Option<Arc<Resource>> {
         let (authority, identity) = self.mesh.identity(&self.made.workload)?;
@@ -385,8 +483,8 @@ impl View for Seen<'_> {
         if let Some(all) = self.all(kind) {
             return all.get(name).cloned();
         }
-        if kind == Kind::Secret && name == trireme_mesh::mutual::OWN {
-            return self.own();
+        if kind == Kind::Secret {
+            return self.secret(name);
         }
         if kind == Kind::Endpoint {
             let (mesh, workload) = (self.mesh, &self.made.workload);

@@ -9,6 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Extensions, Request, Status, Streaming};
+use trireme_xds::Kind;
 use trireme_xds::node::certificate_request;
 use trireme_xds::pb::envoy::config::core::v3::{Node, node::UserAgentVersionType};
 use trireme_xds::pb::envoy::service::discovery::v3 as discovery;
@@ -32,7 +33,7 @@ const MAX_STREAM_AGE: Duration = Duration::from_secs(3600);
 const MAX_STREAM_AGE_SPREAD_S: u64 = 600;
 
 /// Says whether the caller, known by what the transport left in the extensions, may be this node.
-/// Asked at a stream's beginning, and for each further certificate.
+/// Asked at a stream's beginning, and before each response with secrets.
 pub type Admit = Arc<dyn Fn(&Extensions, &Node) -> Result<(), Status> + Send + Sync>;
 
 /// The aggregated discovery service.
@@ -202,6 +203,14 @@ impl<W: Wire> OpenStream<W> {
         }
         loop {
             if let Some(response) = self.next_response() {
+                // The token may have expired, or its pod or service account be deleted, since the stream began.
+                if response.kind == Kind::Secret
+                    && let Some(connected) = &self.connected
+                    && let Err(failure) = (self.ads.admit)(&self.extensions, &connected.node)
+                {
+                    self.ended = true;
+                    return Some((Err(failure), self));
+                }
                 let response = W::response(response, &self.ads.server_name);
                 return Some((Ok(response), self));
             }
@@ -276,7 +285,7 @@ impl<W: Wire> OpenStream<W> {
         let workload = self
             .ads
             .source
-            .workload(node)
+            .workload_for(node, &self.extensions)
             .map_err(|error| match error {
                 SourceError::Node(_) => Status::invalid_argument(error.to_string()),
                 SourceError::NotReady(_) => Status::unavailable(error.to_string()),

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use prost::{Message, Name};
 use tokio::sync::watch;
+use tonic::Extensions;
 use trireme_xds::pb::envoy::config::cluster::v3::Cluster;
 use trireme_xds::pb::envoy::config::core::v3::Node;
 use trireme_xds::pb::google::protobuf::Any;
@@ -87,7 +88,16 @@ pub enum SourceError {
 
 /// Answers for each node that connects.
 pub trait Source: Send + Sync + 'static {
+    /// For a client whose identity is not known.
     fn workload(&self, node: &Node) -> Result<Arc<dyn Workload>, SourceError>;
+    /// For the client that the transport has authenticated, and described in `extensions`.
+    fn workload_for(
+        &self,
+        node: &Node,
+        _extensions: &Extensions,
+    ) -> Result<Arc<dyn Workload>, SourceError> {
+        self.workload(node)
+    }
 }
 
 /// The configuration of one connected node. Dropped when its stream ends.
