@@ -19,6 +19,8 @@ mod definition;
 mod devices;
 mod difference;
 mod escalation;
+mod former_ingress_classes;
+mod host_claims;
 mod ingress;
 mod ingress_class;
 pub(crate) mod injection;
@@ -70,6 +72,7 @@ const MUTATING: &[&dyn InnerStage] = &[
     &runtime_class::RuntimeClass,
     &certificate::Requests,
     &ingress_class::DefaultIngressClass,
+    &host_claims::HostClaims,
     &reference::Warnings,
     &ingress::Warnings,
     &target::Warnings,
@@ -91,6 +94,8 @@ const VALIDATING: &[&dyn InnerStage] = &[
     &certificate::CertificateApproval,
     &certificate::CertificateSigning,
     &certificate::CertificateSubjectRestriction,
+    &host_claims::Settings,
+    &former_ingress_classes::FormerIngressClasses,
     &quota::ResourceQuota,
     // What users have registered follows, and then the server's other outer stages.
 ];

@@ -45,6 +45,7 @@ mod proxy;
 mod reach;
 mod respond;
 mod route;
+mod secret_access;
 mod serve;
 mod shape;
 mod store;

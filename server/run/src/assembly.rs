@@ -59,7 +59,14 @@ pub fn assemble(materials: Materials, ended: CancellationToken) -> Result<Assemb
     let replica = api.replica.clone();
     let api = Api::new(api)?;
     let (changed, conditions) = watch::channel(0);
-    let following = mesh::follow(replica.clone(), source, changed, ended.clone());
+    source.identify_by(mesh::identify(&api));
+    let following = mesh::follow(
+        replica.clone(),
+        Arc::downgrade(&api),
+        source,
+        changed,
+        ended.clone(),
+    );
     Ok(Assembly {
         api,
         conditions,
