@@ -165,5 +165,173 @@ fn ingresses_and_gateways_share_their_ports() -> Result<()> {
         "80",
     ];
     ensure!(row[..5] == wanted, "{table}");
+    a_removed_controllers_ingress_stays_closed(&new, &answers)?;
+    another_namespace_cannot_take_a_host(&new, &answers)?;
+    xds_sends_a_key_only_with_permission(&new, cluster.scratch())?;
     cluster.down()
+}
+
+/// Waits until a host and path respond with a status and a word.
+type Answers<'a> = &'a dyn Fn(&str, &str, u16, &str) -> Result<()>;
+
+fn run(kubectl: &Kubectl, arguments: &str) -> Result<String> {
+    kubectl.ok(&arguments.split(' ').collect::<Vec<_>>())
+}
+
+fn wait_for_event(kubectl: &Kubectl, namespace: &str, name: &str, reason: &str) -> Result<()> {
+    eventually(
+        &format!("{namespace}/{name} has the event {reason}"),
+        PATIENCE,
+        || {
+            let selector = format!("involvedObject.name={name},reason={reason}");
+            let found = run(
+                kubectl,
+                &format!("-n {namespace} get events -o name --field-selector {selector}"),
+            )?;
+            ensure!(!found.trim().is_empty(), "no such event");
+            Ok(())
+        },
+    )?;
+    Ok(())
+}
+
+fn a_removed_controllers_ingress_stays_closed(
+    kubectl: &Kubectl,
+    answers: Answers<'_>,
+) -> Result<()> {
+    let class = json!({"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
+        "metadata": {"name": "other"}, "spec": {"controller": "example.com/other"}});
+    kubectl.apply(&class.to_string())?;
+    run(
+        kubectl,
+        "create ingress orphan --class other --rule orphan.test/*=blog-api:8080",
+    )?;
+    run(kubectl, "delete ingressclass other")?;
+    let protected = "--annotation nginx.ingress.kubernetes.io/auth-type=basic";
+    run(
+        kubectl,
+        &format!("create ingress protected --rule {SHOP}/api/admin*=blog-api:8080 {protected}"),
+    )?;
+    answers(SHOP, "/api/admin", 403, "")?;
+    answers(SHOP, "/api/posts", 200, "version blog-api")?;
+    // The default backend, as for any unknown host.
+    answers("orphan.test", "/", 200, "version rest")?;
+    wait_for_event(kubectl, "default", "orphan", "IngressClassRemoved")?;
+    wait_for_event(kubectl, "default", "protected", "UnsupportedAccessControl")
+}
+
+/// The intruder has no such Service, so its paths respond 503.
+fn another_namespace_cannot_take_a_host(kubectl: &Kubectl, answers: Answers<'_>) -> Result<()> {
+    run(kubectl, "create namespace away")?;
+    run(
+        kubectl,
+        "-n away create rolebinding eve --clusterrole edit --user eve",
+    )?;
+    run(
+        kubectl,
+        "--as eve -n away create ingress older --rule away.test/*=none:80",
+    )?;
+    run(
+        kubectl,
+        "create ingress bank --rule bank.test/*=blog-api:8080",
+    )?;
+    let rules = "--rule bank.test/login*=none:80 --rule edited.test/*=none:80";
+    let edited = run(
+        kubectl,
+        &format!("-n away create ingress older --class trireme {rules} --dry-run=client -o json"),
+    )?;
+    let replaced = kubectl.with_input(&["--as", "eve", "replace", "-f", "-"], &edited)?;
+    ensure!(replaced.status.success(), "{replaced:?}");
+    answers("edited.test", "/", 503, "")?;
+    answers("bank.test", "/login", 200, "version blog-api")?;
+    wait_for_event(kubectl, "away", "older", "HostNotOwned")?;
+    wait_for_event(kubectl, "default", "bank", "HostClaimedByOtherNamespace")?;
+
+    let report = "annotate namespace kube-system --overwrite mesh.trireme.io/host-ownership=Report";
+    ensure!(run(kubectl, &format!("--as eve {report}")).is_err());
+    run(kubectl, report)?;
+    answers("bank.test", "/login", 503, "")
+}
+
+/// A protobuf field with bytes, shorter than 16 KiB.
+fn field(number: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
+    let content = content.as_ref();
+    let length = [content.len() as u8 | 0x80, (content.len() >> 7) as u8];
+    [&[number << 3 | 2], &length[..], content].concat()
+}
+
+/// A service account without a pod claims the labels that a Gateway selects, in both xDS protocols.
+fn xds_sends_a_key_only_with_permission(kubectl: &Kubectl, scratch: &Path) -> Result<()> {
+    let gateway = json!({"apiVersion": "networking.istio.io/v1", "kind": "Gateway", "metadata": {"name": "external"},
+        "spec": {"selector": {"app": "external"}, "servers": [{"hosts": [SHOP],
+            "port": {"number": 443, "name": "https", "protocol": "HTTPS"}, "tls": {"mode": "SIMPLE", "credentialName": "shop"}}]}});
+    kubectl.apply(&gateway.to_string())?;
+    let token = run(kubectl, "create token default")?;
+    let server = run(
+        kubectl,
+        "config view --minify -o jsonpath={.clusters[0].cluster.server}",
+    )?;
+    let entry = |key: &str, value: Vec<u8>| field(1, [field(1, key), field(2, value)].concat());
+    let labels = entry("LABELS", field(5, entry("app", field(3, "external"))));
+    let id = "router~10.42.9.9~external.default~default.svc.cluster.local";
+    let node = [field(1, id), field(3, labels)].concat();
+    let type_url = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret";
+    let gets_key = |method: &str, node_field: u8, type_field: u8| -> Result<bool> {
+        let message = [
+            field(node_field, &node),
+            field(3, "kubernetes://shop"),
+            field(type_field, type_url),
+        ]
+        .concat();
+        let request = scratch.join("xds-request");
+        std::fs::write(
+            &request,
+            [&[0], &(message.len() as u32).to_be_bytes()[..], &message].concat(),
+        )?;
+        let output = Command::new("curl")
+            .args([
+                "--silent",
+                "--insecure",
+                "--http2",
+                "--max-time",
+                "10",
+                "--include",
+            ])
+            .args([
+                "-H",
+                "content-type: application/grpc",
+                "-H",
+                "te: trailers",
+                "-H",
+            ])
+            .arg(format!("authorization: Bearer {}", token.trim()))
+            .arg("--data-binary")
+            .arg(format!("@{}", request.display()))
+            .arg(format!(
+                "{server}/envoy.service.discovery.v3.AggregatedDiscoveryService/{method}"
+            ))
+            .output()?;
+        let response = String::from_utf8_lossy(&output.stdout);
+        ensure!(response.starts_with("HTTP/2 200"), "{output:?}");
+        Ok(response.contains("PRIVATE KEY"))
+    };
+    let both = |wanted: bool| {
+        eventually(&format!("xDS sends the key: {wanted}"), PATIENCE, || {
+            ensure!(gets_key("StreamAggregatedResources", 2, 4)? == wanted);
+            ensure!(gets_key("DeltaAggregatedResources", 1, 2)? == wanted);
+            Ok(())
+        })
+    };
+    run(
+        kubectl,
+        "create role key --verb get --resource secrets --resource-name shop",
+    )?;
+    run(
+        kubectl,
+        "create rolebinding key --role key --serviceaccount default:default",
+    )?;
+    both(true)?;
+    run(kubectl, "delete rolebinding key")?;
+    both(false)?;
+    Ok(())
 }
