@@ -16,7 +16,7 @@
 //!   update.
 //! - Nothing is written outside the objects named here: interfaces `tp*` and
 //!   `trireme-vxlan`, the nft tables `trireme` and `trireme_policies` (and `trireme_mesh` in the pods' own
-//!   namespaces), routes of protocol 84, and rules that let pods through [the host's own firewall](firewall).
+//!   namespaces), routes and routing rules of protocol 84, and rules that let pods through [the host's own firewall](firewall).
 //! - IPv4 and IPv6 have tables and routes of their own, made by the same code ([`Address`]); for a family that the
 //!   cluster has not, the kernel gets none.
 //! - The kernel never has a load balancer's address itself: whoever stops answering for it ([`arp`]) has let go of it.
@@ -32,6 +32,7 @@ mod error;
 mod family;
 mod netfilter;
 mod netlink;
+mod return_path;
 
 pub mod address;
 pub mod arp;

@@ -2,6 +2,7 @@
 //! as raw attributes, so that a newer kernel's additions cannot break parsing.
 
 mod answer;
+mod rule;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -452,7 +453,16 @@ impl Netlink {
         route: &Route<A>,
         detail: RouteDetail<A>,
     ) -> Result<(), NetworkError> {
-        let mut message = route_message(route);
+        self.add_route_in(RouteHeader::RT_TABLE_MAIN, route, detail)
+    }
+
+    pub fn add_route_in<A: Address>(
+        &mut self,
+        table: u8,
+        route: &Route<A>,
+        detail: RouteDetail<A>,
+    ) -> Result<(), NetworkError> {
+        let mut message = route_message(table, route);
         if let Some(source) = detail.source {
             message
                 .attributes
@@ -473,10 +483,18 @@ impl Netlink {
 
     /// Succeeds when the route is gone already.
     pub fn delete_route<A: Address>(&mut self, route: &Route<A>) -> Result<(), NetworkError> {
+        self.delete_route_in(RouteHeader::RT_TABLE_MAIN, route)
+    }
+
+    pub fn delete_route_in<A: Address>(
+        &mut self,
+        table: u8,
+        route: &Route<A>,
+    ) -> Result<(), NetworkError> {
         tolerate(
             self.change(
                 format!("delete the route to {}", route.destination),
-                RouteNetlinkMessage::DelRoute(route_message(route)),
+                RouteNetlinkMessage::DelRoute(route_message(table, route)),
                 0,
             ),
             &[libc::ESRCH, libc::ENODEV],
@@ -485,6 +503,11 @@ impl Netlink {
 
     /// The routes of the main table that carry our protocol number.
     pub fn own_routes<A: Address>(&mut self) -> Result<Vec<Route<A>>, NetworkError> {
+        self.own_routes_in(RouteHeader::RT_TABLE_MAIN)
+    }
+
+    /// Returns the routes of `table` that carry our protocol number.
+    pub fn own_routes_in<A: Address>(&mut self, table: u8) -> Result<Vec<Route<A>>, NetworkError> {
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::from(A::NUMBER);
         let answers = self
@@ -492,7 +515,7 @@ impl Netlink {
             .map_err(NetworkError::netlink("list the routes"))?;
         Ok(answers
             .iter()
-            .filter_map(|answer| read_route(answer, Some(ROUTE_PROTOCOL)))
+            .filter_map(|answer| read_route(answer, Some(table)))
             .collect())
     }
 
@@ -551,10 +574,10 @@ fn route_address<A: Address>(address: A) -> RouteAddress {
     address.into()
 }
 
-fn route_message<A: Address>(route: &Route<A>) -> RouteMessage {
+fn route_message<A: Address>(table: u8, route: &Route<A>) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header.address_family = AddressFamily::from(A::NUMBER);
-    message.header.table = RouteHeader::RT_TABLE_MAIN;
+    message.header.table = table;
     message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
     message.header.scope = if route.gateway.is_some() {
         RouteScope::Universe

@@ -10,7 +10,7 @@ use netlink_packet_route::address::AddressScope;
 use crate::namespace::set_sysctl;
 use crate::netlink::{Netlink, Route, RouteDetail};
 use crate::pod::uplink_mtu;
-use crate::{Address, AddressPool, Addresses, Cidr, NetworkError};
+use crate::{Address, AddressPool, Addresses, Cidr, NetworkError, return_path};
 
 /// The one VXLAN interface of a node.
 pub const VXLAN_INTERFACE: &str = "trireme-vxlan";
@@ -178,10 +178,17 @@ impl NodeRoutes {
             ),
         );
         let mut vxlan_used = false;
+        let mut return_routes = Vec::new();
         for peer in peers {
             match self.route_to_peer(netlink, own, &peer) {
                 Ok((route, detail)) => {
                     vxlan_used |= detail.onlink;
+                    if let (true, Some(address)) = (detail.onlink, peer.neighbour) {
+                        return_routes.push(Route {
+                            destination: Cidr::single(address),
+                            ..route
+                        });
+                    }
                     wanted.insert(route.destination, (route, detail));
                 }
                 Err(error) => report
@@ -210,12 +217,18 @@ impl NodeRoutes {
                 report.added += 1;
             }
         }
+        // Pod-to-pod traffic does not depend on this, so a failure does not make the node's network unavailable.
+        if let Err(error) = return_path::sync(netlink, own.pod_cidr, &return_routes) {
+            tracing::warn!(%error, "failed to route replies through VXLAN; Services may be unreachable from other subnets");
+        }
         Ok(vxlan_used)
     }
 
     /// Removes every route of ours and the VXLAN interface.
     pub fn clear() -> Result<(), NetworkError> {
         let mut netlink = Netlink::open()?;
+        return_path::clear::<Ipv4Addr>(&mut netlink)?;
+        return_path::clear::<Ipv6Addr>(&mut netlink)?;
         for route in netlink.own_routes::<Ipv4Addr>()? {
             netlink.delete_route(&route)?;
         }

@@ -1,8 +1,6 @@
 //! Reading the kernel's answers, attribute by attribute.
 
-use netlink_packet_route::route::RouteHeader;
-
-use super::{Link, Route};
+use super::{Link, ROUTE_PROTOCOL, Route};
 use crate::{Address, Cidr};
 
 /// `IFLA_*`, `RTA_*` of the kernel's headers, where answers are read.
@@ -71,15 +69,14 @@ pub(super) fn read_link(answer: &Answer) -> Option<Link> {
     Some(link)
 }
 
-pub(super) fn read_route<A: Address>(answer: &Answer, protocol: Option<u8>) -> Option<Route<A>> {
+/// Parses a route. With `own_table`, only routes of our protocol in that table are returned.
+pub(super) fn read_route<A: Address>(answer: &Answer, own_table: Option<u8>) -> Option<Route<A>> {
     if answer.kind != libc::RTM_NEWROUTE {
         return None;
     }
     let header = answer.body.get(..12)?;
     let (prefix, table, found_protocol) = (header[1], header[4], header[5]);
-    if protocol
-        .is_some_and(|wanted| wanted != found_protocol || table != RouteHeader::RT_TABLE_MAIN)
-    {
+    if own_table.is_some_and(|wanted| wanted != table || found_protocol != ROUTE_PROTOCOL) {
         return None;
     }
     let mut destination = A::at(0);

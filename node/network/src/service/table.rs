@@ -7,8 +7,9 @@ use std::net::Ipv4Addr;
 use super::ServiceRulesConfig;
 use super::desired::{Front, Guard, Key, Value};
 use crate::intercept::PROBE_MARK;
-use crate::pod::POD_GATEWAY;
-use crate::{Address, Cidr};
+use crate::pod::{LINK_PREFIX, POD_GATEWAY};
+use crate::route::VXLAN_INTERFACE;
+use crate::{Address, Cidr, return_path};
 
 /// The table's name; its family is `ip`, and `ip6` for IPv6. Its text is written in `ip`'s words.
 pub(super) const TABLE: &str = "trireme";
@@ -339,6 +340,12 @@ pub(super) fn script<A: Address>(
         true => format!("\t\t{marked} ip daddr != {cluster_cidr} masquerade\n"),
         false => String::new(),
     };
+    let return_mark = format!("meta mark set meta mark | {:#x}", return_path::MARK);
+    // The peer returns replies through the tunnel only for pod addresses and this node's own.
+    let unroutable_source =
+        format!("oifname \"{VXLAN_INTERFACE}\" ip saddr != {cluster_cidr} ip saddr != {node_ip}");
+    // The chain `pod_leaks` drops what would leave with a pod address: invalid packets bypass NAT, and packets for a
+    // deleted pod follow the default route.
     let _ = write!(
         script,
         "\tchain dispatch {{
@@ -358,6 +365,16 @@ pub(super) fn script<A: Address>(
 \t\tiifname != \"lo\" ip daddr 127.0.0.0/8 drop
 \t\tiifname != \"lo\" ip saddr 127.0.0.0/8 drop
 \t}}
+\tchain return_path {{
+\t\ttype filter hook prerouting priority -150; policy accept;
+\t\tiifname \"{VXLAN_INTERFACE}\" ip daddr {pod_cidr} {return_mark}
+\t\tct direction reply ct original ip daddr {pod_cidr} {return_mark}
+\t}}
+\tchain pod_leaks {{
+\t\ttype filter hook forward priority 10; policy accept;
+\t\tip saddr {pod_cidr} ip daddr != {cluster_cidr} ct state invalid drop
+\t\tip daddr {pod_cidr} oifname != \"{LINK_PREFIX}*\" drop
+\t}}
 \tchain prerouting {{
 \t\ttype nat hook prerouting priority -100; policy accept;
 {guarded}\t\tjump dispatch
@@ -374,6 +391,8 @@ pub(super) fn script<A: Address>(
 \t\tct status dnat ip saddr . ip daddr @hairpin snat to {node_ip}
 \t\tct status dnat ip saddr 127.0.0.0/8 snat to {node_ip}
 \t\tip saddr {pod_cidr} ip daddr != {cluster_cidr} masquerade
+\t\t{unroutable_source} ct status dnat masquerade
+\t\t{unroutable_source} fib saddr type local masquerade
 \t}}
 \tchain unknown_forward {{
 \t\ttype filter hook {unknown}; policy accept;
