@@ -58,7 +58,7 @@ pub use exec::{
     ExecHandle, ExecOutput, ExecSpec, ExecStatus, Reader, Terminal, TerminalSize, Writer,
 };
 pub use hierarchy::missing_controllers;
-pub use mounts::{MountPoint, mount_points, share, unshare};
+pub use mounts::{MountPoint, mount_points, remove_tree, share, unshare};
 pub use runtime::{ContainerExit, Runtime, RuntimeConfig, Started};
 pub use sandbox::{PodSandbox, SandboxSpec};
 pub use selinux::LABEL_ATTRIBUTE;

@@ -113,6 +113,31 @@ pub fn unshare(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Deletes a directory tree; succeeds if it does not exist. Fails without deleting anything while a file system is
+/// mounted in the tree, because the files there belong to that file system's owner.
+pub fn remove_tree(directory: &Path) -> io::Result<()> {
+    let remove = || {
+        // The kernel lists mounts by their real paths. A link at the end is deleted, not followed.
+        let real = match directory.parent().zip(directory.file_name()) {
+            Some((parent, name)) if directory.is_absolute() => parent.canonicalize()?.join(name),
+            _ => directory.canonicalize()?,
+        };
+        let inside = |mount: &MountPoint| mount.path.starts_with(&real);
+        if let Some(mount) = mount_points()?.into_iter().find(inside) {
+            let why = format!(
+                "{} is a mount point; unmount it first",
+                mount.path.display()
+            );
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
+        }
+        std::fs::remove_dir_all(directory)
+    };
+    match remove() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
 /// The mount that a file lies in.
 fn holder(path: &Path) -> io::Result<MountPoint> {
     let status = rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID)?;

@@ -134,10 +134,7 @@ impl PodDirectory {
     }
 
     pub fn remove(&self) -> io::Result<()> {
-        match std::fs::remove_dir_all(&self.root) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        trireme_container::remove_tree(&self.root)
     }
 }
 
