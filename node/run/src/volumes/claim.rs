@@ -3,6 +3,7 @@
 
 use super::block;
 use super::ownership::Group;
+use super::provisioned::{self, Records};
 use super::remote::{self, Entry, Remote};
 use super::{blocking, check_host_path, here};
 use crate::agent::Agent;
@@ -13,11 +14,11 @@ use k8s_openapi::api::core::v1::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use trireme_model::kinds;
 use trireme_model::typed::Typed;
 use trireme_model::volumes::{LOCAL_PATH, NODE_LABEL, PROVISIONED_BY, claim_of};
+use trireme_node_decide::EventRecord;
 
 /// Where a claim's volume is on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +63,7 @@ pub(super) async fn prepare(
     pod: &Pod,
     volume: &Volume,
 ) -> Result<(), String> {
-    if found(directory, &volume.name).is_some() {
+    if let Some(found) = found(directory, &volume.name) {
         // What the machine's last start has unmounted is mounted again, whatever became of the claim.
         return match Entry::read(directory, &volume.name) {
             Some(entry) => {
@@ -70,7 +71,7 @@ pub(super) async fn prepare(
                 let mounted = remote::mount(agent, directory, pod, &volume.name, remote).await;
                 mounted.map(drop)
             }
-            None => Ok(()),
+            None => blocking(move || Source::Local(found.path).set_up()).await,
         };
     }
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
@@ -97,6 +98,9 @@ pub(super) async fn prepare(
         None => {
             let source = source(&persistent, directory, &agent.config.name)?;
             let path = source.path().to_owned();
+            if let Source::Own(_) = source {
+                provision(agent, pod, &claim, &persistent, &path).await?;
+            }
             // What lies on a hostPath is the host's, and a device has no files.
             let has_files = !matches!(source, Source::Host(..) | Source::Device(..));
             let is_ours = !read_only && has_files;
@@ -127,6 +131,33 @@ pub(super) async fn prepare(
     .await
 }
 
+/// Creates the directory of a new `local-path` volume. If the directory of an older one is missing, records an event on
+/// the claim and fails.
+async fn provision(
+    agent: &Agent,
+    pod: &Pod,
+    claim: &PersistentVolumeClaim,
+    volume: &PersistentVolume,
+    path: &Path,
+) -> Result<(), String> {
+    let records = Records::of(&agent.config.data);
+    let (pod, volume, path) = (pod.clone(), volume.clone(), path.to_owned());
+    let ensured = tokio::task::spawn_blocking(move || records.ensure(&volume, &pod, &path)).await;
+    let ensured = ensured.map_err(|error| error.to_string())?;
+    if let Err(error @ provisioned::Error::Missing { .. }) = &ensured {
+        let metadata = &claim.metadata;
+        let claim = serde_json::json!({"metadata": {
+            "namespace": metadata.namespace,
+            "name": metadata.name,
+            "uid": metadata.uid,
+            "resourceVersion": metadata.resource_version,
+        }});
+        let event = EventRecord::warning("VolumeDirectoryMissing", error.to_string(), None);
+        agent.events.claim(&claim, event);
+    }
+    ensured.map_err(|error| error.to_string())
+}
+
 /// The name of the volume that the claim has for good.
 fn bound_volume<'a>(
     pod: &Pod,
@@ -154,7 +185,7 @@ fn bound_volume<'a>(
 
 #[derive(Debug)]
 enum Source {
-    /// A directory that this node makes.
+    /// A directory that this node creates: see [`provisioned`].
     Own(PathBuf),
     /// One that is there already.
     Local(PathBuf),
@@ -175,19 +206,11 @@ impl Source {
 
     fn set_up(&self) -> io::Result<()> {
         match self {
-            Source::Own(path) => {
-                if !path.try_exists()? {
-                    std::fs::create_dir_all(path)?;
-                    // The pod's user is nobody this node knows.
-                    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o777))?;
-                }
-                Ok(())
-            }
-            Source::Local(path) if !path.try_exists()? => {
+            Source::Own(path) | Source::Local(path) if !path.try_exists()? => {
                 let why = format!("path {:?} does not exist", path.display().to_string());
                 Err(io::Error::new(io::ErrorKind::NotFound, why))
             }
-            Source::Local(_) => Ok(()),
+            Source::Own(_) | Source::Local(_) => Ok(()),
             Source::Device(path) => block::require(path),
             Source::Host(source, _) => check_host_path(source)
                 .map_err(|error| io::Error::other(format!("hostPath type check failed: {error}"))),
@@ -275,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_makes_its_own_directories_and_no_others() {
+    fn a_node_mounts_only_its_own_existing_directories() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("volumes/v");
         let spec = json!({"local": {"path": path}});
@@ -287,7 +310,8 @@ mod tests {
         let by_hand = source(&json!({})).unwrap();
         assert!(by_hand.set_up().is_err());
         let made = source(&own("a")).unwrap();
-        made.set_up().unwrap();
+        assert!(made.set_up().is_err());
+        std::fs::create_dir_all(&path).unwrap();
         std::fs::write(path.join("file"), "kept").unwrap();
         made.set_up().unwrap();
         by_hand.set_up().unwrap();

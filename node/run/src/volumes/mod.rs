@@ -9,6 +9,7 @@ pub(crate) mod label;
 mod nfs;
 mod ownership;
 pub(crate) mod payload;
+mod provisioned;
 pub(crate) mod reclaim;
 pub(crate) mod remote;
 

@@ -2,12 +2,14 @@
 //!
 //! A volume with a directory of this node carries a finalizer that nobody else takes out. It goes after the directory, so
 //! that a node that was away, or died in between, finds all that is left to do when it lists its volumes again.
+//! A directory that no volume in the API refers to is never removed: it may belong to an earlier cluster.
 
 use super::claim;
+use super::provisioned::Records;
 use crate::agent::Agent;
 use crate::store::{self, PodDirectory};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -56,10 +58,7 @@ fn remove(data: &Path, path: &Path) -> io::Result<()> {
     if is_mounted(data, path)? {
         return Err(io::Error::other("a pod still mounts it"));
     }
-    match std::fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    trireme_container::remove_tree(path)
 }
 
 /// Removes the directory, then lets the volume go.
@@ -100,21 +99,44 @@ pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
     let client = agent.client.clone();
     let (_informer, mut changes) = Informer::start(client, kinds::PERSISTENT_VOLUME, options);
     let mut due: BTreeMap<String, Value> = BTreeMap::new();
+    let records = Records::of(&agent.config.data);
+    // The names in the first list, until they are on disk.
+    let mut first_list = Some(BTreeSet::new());
+    let mut listed = false;
     loop {
+        let unrecorded = listed && first_list.is_some();
         tokio::select! {
             change = changes.recv() => match change {
-                Some(Change::Upsert(volume)) if is_due(&volume) => {
-                    due.insert(meta::name(&volume).to_owned(), volume);
+                Some(Change::Upsert(volume)) => {
+                    let name = meta::name(&volume).to_owned();
+                    if let (Some(names), false) = (&mut first_list, listed) {
+                        names.insert(name.clone());
+                    }
+                    if !is_due(&volume) {
+                        due.remove(&name);
+                        continue;
+                    }
+                    due.insert(name, volume);
                 }
-                Some(Change::Upsert(volume) | Change::Delete(volume)) => {
+                Some(Change::Delete(volume)) => {
                     due.remove(meta::name(&volume));
+                    records.remove(meta::name(&volume));
                     continue;
                 }
-                Some(Change::Progress { .. }) => continue,
+                Some(Change::Progress { .. }) if listed => continue,
+                Some(Change::Progress { .. }) => listed = true,
                 None => return,
             },
-            () = tokio::time::sleep(RETRY), if !due.is_empty() => {}
+            () = tokio::time::sleep(RETRY), if unrecorded || !due.is_empty() => {}
             () = shutdown.cancelled() => return,
+        }
+        if let (Some(names), true) = (&first_list, listed) {
+            match records.record_first_list(names) {
+                Ok(()) => first_list = None,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to record the node's existing volumes")
+                }
+            }
         }
         let mut left = BTreeMap::new();
         for (name, volume) in std::mem::take(&mut due) {
@@ -188,5 +210,33 @@ mod tests {
         remove(data, &path).unwrap();
         assert!(!path.exists());
         remove(data, &path).unwrap();
+    }
+
+    #[test]
+    fn no_file_is_deleted_through_a_mount() {
+        use nix::mount::{MsFlags, mount, umount};
+        if !nix::unistd::geteuid().is_root() {
+            eprintln!("skipped: mounting needs root");
+            return;
+        }
+        let root = tempfile::tempdir().unwrap();
+        let data = root.path();
+        let (disk, volume) = (data.join("disk"), data.join("volumes/pvc-1_default_data"));
+        let points = [volume.join("below"), data.join("pods/u/driver")];
+        std::fs::create_dir(&disk).unwrap();
+        std::fs::write(disk.join("rows"), "").unwrap();
+        for point in &points {
+            std::fs::create_dir_all(point).unwrap();
+            let none = None::<&str>;
+            mount(Some(&disk), point, none, MsFlags::MS_BIND, none).unwrap();
+        }
+        let pod = PodDirectory::new(data, "u");
+        let removed = || (remove(data, &volume).is_ok(), pod.remove().is_ok());
+        let while_mounted = removed();
+        for point in &points {
+            umount(point).unwrap();
+        }
+        assert_eq!((while_mounted, removed()), ((false, false), (true, true)));
+        assert!(disk.join("rows").exists());
     }
 }
