@@ -1,6 +1,5 @@
 //! `trireme down`: ends what `trireme up` started and removes exactly that.
 
-use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -47,10 +46,14 @@ pub fn run(options: Options) -> Result<()> {
     }
     let _lock = data.exists().then(|| lock(&data)).transpose()?;
     remove(&data)?;
-    println!(
-        "removed: processes, namespaces, mounts, cgroups, links, rules and {}",
-        data.display()
-    );
+    let files = match data.exists() {
+        true => format!(
+            "the cluster's files in {}; other files are kept",
+            data.display()
+        ),
+        false => data.display().to_string(),
+    };
+    println!("removed: processes, namespaces, mounts, cgroups, links, rules and {files}");
     Ok(())
 }
 
@@ -75,37 +78,40 @@ pub fn remove(data: &Path) -> Result<()> {
     let Some(state) = known(data)? else {
         return Ok(());
     };
-    let processes = state
-        .machines
-        .iter()
-        .filter_map(|machine| machine.process)
-        .chain(state.balancer);
-    end_all(processes.collect());
-    let successor = record::successor(&state, data);
-    if successor.is_none() {
+    // A copy of a cluster's directory names the original's processes, network and paths.
+    let is_copy = is_copy(&state, data);
+    if !is_copy {
+        let processes = state.machines.iter().filter_map(|machine| machine.process);
+        end_all(processes.chain(state.balancer).collect());
+    }
+    let owns_network = !is_copy && record::successor(&state, data).is_none();
+    if owns_network {
         end_machines(&state)?;
     }
-    unmount_below(data)?;
-    trireme_container::unshare(data).with_context(|| format!("unmounting {}", data.display()))?;
-    if successor.is_none() {
+    let machines = state.machines.iter().filter_map(|it| it.data.file_name());
+    let machines: Vec<PathBuf> = machines.map(|name| data.join(name)).collect();
+    for machine in &machines {
+        unmount(machine)?;
+    }
+    if owns_network {
         network::remove(&state)?;
     }
-    for machine in &state.machines {
-        remove_tree(&machine.data)?;
+    for machine in &machines {
+        remove_tree(machine)?;
     }
     remove_empty_parents();
-    remove_tree(&data.join("images"))?;
-    remove_tree(&data.join("logs"))?;
+    crate::image::remove_store(&data.join("images"))?;
+    let logs = state.machines.iter().filter_map(|it| it.log.file_name());
+    for log in logs.chain(["balance.log".as_ref()]) {
+        remove_file(&data.join("logs").join(log))?;
+    }
+    let _ = std::fs::remove_dir(data.join("logs"));
+    unshare(data)?;
     for file in ["kubeconfig", "up.json"] {
-        match std::fs::remove_file(data.join(file)) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(error).context(format!("removing {}", data.join(file).display()));
-            }
-            _ => {}
-        }
+        remove_file(&data.join(file))?;
     }
     // Last: with it goes the number, which a new cluster may take at once.
-    if successor.is_none() {
+    if owns_network {
         record::remove(&state);
     }
     // Files that are not ours stay, and then so does the directory.
@@ -113,6 +119,51 @@ pub fn remove(data: &Path) -> Result<()> {
     // `up` makes it; a server or another cluster may have its own in there.
     let _ = std::fs::remove_dir(HOME);
     Ok(())
+}
+
+/// Returns whether `state` describes a cluster that still exists in another directory than `data`.
+fn is_copy(state: &State, data: &Path) -> bool {
+    let file = |directory: &Path| {
+        let metadata = std::fs::metadata(directory).ok()?;
+        Some((metadata.dev(), metadata.ino()))
+    };
+    let home = state.machines.first().and_then(|it| it.data.parent());
+    home.is_some_and(|home| home.join("up.json").exists() && file(home) != file(data))
+}
+
+/// Checks that a new cluster in `data` takes over no foreign files, which `down` would later delete. Returns whether
+/// the directory has the state of earlier servers or nodes.
+pub fn check_new_cluster(data: &Path) -> Result<bool> {
+    let mut has_state = false;
+    let mut foreign = None;
+    for entry in std::fs::read_dir(data).with_context(|| format!("listing {}", data.display()))? {
+        let path = entry?.path();
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let number = name.strip_prefix("server-").or(name.strip_prefix("node-"));
+        if number.is_none_or(|number| number.parse::<u8>().is_err()) {
+            continue;
+        }
+        // A disk that was mounted for the machine is not quite empty.
+        let is_unused = std::fs::read_dir(&path)
+            .is_ok_and(|files| files.flatten().all(|it| it.file_name() == "lost+found"));
+        if ["server.json", "node.json"]
+            .iter()
+            .any(|it| path.join(it).exists())
+        {
+            has_state = true;
+        } else if !is_unused {
+            foreign = Some(path);
+        }
+    }
+    let kubeconfig = Some(data.join("kubeconfig")).filter(|it| !has_state && it.exists());
+    if let Some(path) = foreign.or(kubeconfig) {
+        bail!(
+            "{} exists and does not belong to a cluster of `trireme up`, which would overwrite or delete it: move it \
+             away, or use another --data",
+            path.display()
+        );
+    }
+    Ok(has_state)
 }
 
 /// What runs inside of the machines, with its cgroups.
@@ -185,10 +236,10 @@ fn inside(namespace: &Path) -> Vec<ProcessId> {
         .collect()
 }
 
-/// Unmounts everything below `directory`, the newest first.
-pub fn unmount_below(directory: &Path) -> Result<()> {
+/// Unmounts everything at and below `directory`, the newest first.
+pub fn unmount(directory: &Path) -> Result<()> {
     for _ in 0..UNMOUNT_PASSES {
-        let points = mounts_below(directory)?;
+        let points = mounts_in(directory)?;
         if points.is_empty() {
             return Ok(());
         }
@@ -197,7 +248,7 @@ pub fn unmount_below(directory: &Path) -> Result<()> {
             let _ = umount2(point.as_path(), MntFlags::MNT_DETACH);
         }
     }
-    let left: BTreeSet<PathBuf> = mounts_below(directory)?.into_iter().collect();
+    let left = mounts_in(directory)?;
     if let Some(point) = left.first() {
         bail!(
             "{} mounts are left below {}, among them {}; is something using them?",
@@ -209,20 +260,31 @@ pub fn unmount_below(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-fn mounts_below(directory: &Path) -> Result<Vec<PathBuf>> {
-    let text = std::fs::read_to_string("/proc/self/mountinfo").context("reading the mounts")?;
-    Ok(text
-        .lines()
-        .filter_map(|line| line.split(' ').nth(4))
-        .map(|point| PathBuf::from(point.replace("\\040", " ")))
-        .filter(|point| point.starts_with(directory) && point != directory)
-        .collect())
+/// Removes the bind mount that shared `data` with containers, unless that would detach the user's own mounts below it.
+pub fn unshare(data: &Path) -> Result<()> {
+    if mounts_in(data)?.iter().any(|point| point != data) {
+        return Ok(());
+    }
+    trireme_container::unshare(data).with_context(|| format!("unmounting {}", data.display()))
 }
 
+fn mounts_in(directory: &Path) -> Result<Vec<PathBuf>> {
+    let mounts = trireme_container::mount_points().context("reading the mounts")?;
+    let points = mounts.into_iter().map(|mount| mount.path);
+    Ok(points.filter(|it| it.starts_with(directory)).collect())
+}
+
+/// Deletes a directory tree if it exists, but nothing in a file system that is mounted there.
 pub fn remove_tree(directory: &Path) -> Result<()> {
-    match std::fs::remove_dir_all(directory) {
+    let removed = trireme_container::remove_tree(directory);
+    removed.with_context(|| format!("removing {}", directory.display()))
+}
+
+/// Deletes a file if it exists.
+pub fn remove_file(path: &Path) -> Result<()> {
+    match std::fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).context(format!("removing {}", directory.display()))
+            Err(error).context(format!("removing {}", path.display()))
         }
         _ => Ok(()),
     }
@@ -243,5 +305,23 @@ mod tests {
         assert_eq!(before, real.join("data"));
         std::fs::remove_dir(&data).expect("removed");
         assert_eq!(real_path(&data).expect("found"), before);
+    }
+
+    #[test]
+    fn a_new_cluster_takes_over_no_foreign_files() {
+        let check = |files: &[&str]| {
+            let data = tempfile::tempdir().expect("directory");
+            for file in files {
+                let path = data.path().join(file);
+                std::fs::create_dir_all(path.parent().expect("parent")).expect("directory");
+                std::fs::write(path, "").expect("file");
+            }
+            check_new_cluster(data.path()).ok()
+        };
+        let harmless = ["logs/app.log", "node-modules/x", "server-1/lost+found/x"];
+        assert_eq!(check(&harmless), Some(false));
+        assert_eq!(check(&["server-1/server.json", "kubeconfig"]), Some(true));
+        assert_eq!(check(&["kubeconfig"]), None);
+        assert_eq!(check(&["node-1/volumes/pvc-1/rows"]), None);
     }
 }

@@ -15,8 +15,8 @@ use clap::{Args, Subcommand};
 use tokio_util::sync::CancellationToken;
 use trireme_image::{Image, ImageStore, PullSecrets};
 
-pub use home::give;
 use home::{Home, short};
+pub use home::{give, give_to_node, remove_store};
 
 use crate::output::mebibytes;
 

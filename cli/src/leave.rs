@@ -1,13 +1,46 @@
-//! `trireme leave`: a machine that is no node any more, or is to become another one.
+//! `trireme leave`: removes a node's containers, network and state from this machine.
+//!
+//! Only files that the agent wrote and can recreate are deleted. Volume data, static pod manifests, locally built
+//! images and anything else in the data directory, such as a server's state, are kept.
 
-use std::path::PathBuf;
+use std::io;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
 
-use crate::down::{remove_empty_parents, remove_tree, unmount_below};
+use crate::down::{remove_empty_parents, remove_file, remove_tree, unmount, unshare};
 use crate::node;
 use crate::up::state::lock;
+
+/// Identifies a node's data directory. Deleted last, so that an interrupted run can be repeated.
+const IDENTITY: &str = "node.json";
+/// Directories of the agent's state.
+const STATE_DIRECTORIES: [&str; 9] = [
+    "device-plugins",
+    "images",
+    "mesh",
+    "netns",
+    "plugins/kubernetes.io",
+    "plugins_registry",
+    "pods",
+    "runtime",
+    "volume-records",
+];
+/// Files of the agent's state.
+const STATE_FILES: [&str; 7] = [
+    "apparmor.profile",
+    "device-drivers.json",
+    "devices.json",
+    "ipv6.json",
+    "pod-cidr.json",
+    "tls/node.pem",
+    "tls/node-key.pem",
+];
+const VOLUMES: &str = "volumes";
+/// How the directories of provisioned volumes are named.
+const VOLUME_PREFIX: &str = "pvc-";
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -17,36 +50,243 @@ pub struct Options {
     /// What `trireme node` was given
     #[arg(long)]
     cgroup_root: Option<String>,
+    /// Also delete the data of local volumes in the data directory. This cannot be undone. Works after the node has left, too
+    #[arg(long)]
+    delete_volumes: bool,
 }
 
 pub fn run(options: Options) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!("ending containers and removing their network needs root: sudo trireme leave");
     }
-    let data = options.data;
-    let Some(name) = node::name_in(&data)? else {
-        bail!("{} holds no node", data.display());
+    let data = &options.data;
+    let name = match data.join(IDENTITY).exists() {
+        true => node::name_in(data)?,
+        false => None,
     };
-    let Ok(_lock) = lock(&data) else {
-        bail!("node {name} runs: stop it first, as by `systemctl disable --now trireme-node`");
-    };
-    let root = options
-        .cgroup_root
-        .unwrap_or_else(|| format!("/trireme/{name}"));
-    let groups = trireme_container::Cgroup::new(root);
-    groups.kill();
-    groups.remove().context("removing the control groups")?;
-    trireme_network::leave::clear(&data.join("netns"))?;
-    // The lock lies in it.
+    if name.is_none() {
+        match (volumes(data)?.is_empty(), options.delete_volumes) {
+            (true, _) => bail!("{} holds no node", data.display()),
+            (false, false) => bail!(
+                "{} holds no node, only the volume data of one that has left; --delete-volumes deletes it",
+                data.display()
+            ),
+            (false, true) => {}
+        }
+    }
     let data = data.canonicalize()?;
-    unmount_below(&data)?;
-    trireme_container::unshare(&data)?;
-    remove_tree(&data)?;
-    remove_empty_parents();
-    println!(
-        "node {name} has left this machine: containers, network, rules and {} are gone; `kubectl delete node {name}` \
-         takes it out of the cluster",
-        data.display()
-    );
+    let Ok(_lock) = lock(&data) else {
+        let node = name.map_or("a node".to_owned(), |name| format!("node {name}"));
+        bail!("{node} runs: stop it first, as by `systemctl disable --now trireme-node`");
+    };
+    if let Some(name) = name {
+        let root = options.cgroup_root;
+        remove_containers(&root.unwrap_or_else(|| format!("/trireme/{name}")))?;
+        trireme_network::leave::clear(&data.join("netns"))?;
+        remove_state(&data)?;
+        println!(
+            "node {name} has left this machine: its containers, network, rules and credentials are removed; \
+             `kubectl delete node {name}` takes it out of the cluster"
+        );
+    }
+    if options.delete_volumes {
+        for volume in volumes(&data)? {
+            remove_tree(&volume)?;
+            println!("deleted volume data: {}", volume.display());
+        }
+    }
+    // Each of these fails if the directory still has content.
+    for directory in [VOLUMES, "manifests", "tls"] {
+        let _ = std::fs::remove_dir(data.join(directory));
+    }
+    unshare(&data)?;
+    let _ = std::fs::remove_dir(&data);
+    print!("{}", describe_kept(&data)?);
     Ok(())
+}
+
+fn remove_containers(cgroup_root: &str) -> Result<()> {
+    if cgroup_root.trim_matches('/').is_empty() {
+        bail!(
+            "--cgroup-root {cgroup_root:?} is the root cgroup, which contains every process of this machine"
+        );
+    }
+    let groups = trireme_container::Cgroup::new(cgroup_root.to_owned());
+    groups.kill();
+    groups.remove().context("removing the cgroups")?;
+    remove_empty_parents();
+    Ok(())
+}
+
+/// Unmounts the pods' volumes and deletes the agent's state. The node's processes have exited.
+fn remove_state(data: &Path) -> Result<()> {
+    let plugins = data.join("plugins");
+    unmount(&plugins)?;
+    for directory in STATE_DIRECTORIES {
+        unmount(&data.join(directory))?;
+        remove_tree(&data.join(directory))?;
+    }
+    // A driver may store volume data next to its socket.
+    for driver in entries(&plugins)? {
+        for file in entries(&driver)?.iter().chain([&driver]) {
+            if file.symlink_metadata()?.file_type().is_socket() {
+                remove_file(file)?;
+            }
+        }
+        let _ = std::fs::remove_dir(driver);
+    }
+    let _ = std::fs::remove_dir(plugins);
+    // Every `trireme image` command creates this store; it has an index only once it has had an image.
+    if !data.join("built/images.json").exists() {
+        crate::image::remove_store(&data.join("built"))?;
+    }
+    // A server in the same directory uses the same CA file.
+    let ca = (!data.join("server.json").exists()).then_some("tls/ca.pem");
+    for file in STATE_FILES.into_iter().chain(ca).chain([IDENTITY]) {
+        remove_file(&data.join(format!("{file}{}", trireme_files::BESIDE)))?;
+        remove_file(&data.join(file))?;
+    }
+    Ok(())
+}
+
+/// Returns the sorted entries of a directory, or none if `directory` is missing or is not one.
+fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
+    use io::ErrorKind::{NotADirectory, NotFound};
+    let list = || -> io::Result<Vec<PathBuf>> {
+        let entries = std::fs::read_dir(directory)?;
+        entries.map(|entry| Ok(entry?.path())).collect()
+    };
+    let mut paths = match list() {
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Vec::new(),
+        listed => listed.with_context(|| format!("listing {}", directory.display()))?,
+    };
+    paths.sort();
+    Ok(paths)
+}
+
+/// Returns the directories of the provisioned volumes in `data`.
+fn volumes(data: &Path) -> Result<Vec<PathBuf>> {
+    let mut paths = entries(&data.join(VOLUMES))?;
+    paths.retain(|path| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        name.starts_with(VOLUME_PREFIX) && path.is_dir()
+    });
+    Ok(paths)
+}
+
+/// Lists what remains in `data` and how to delete it.
+fn describe_kept(data: &Path) -> Result<String> {
+    let lines = |paths: &[PathBuf]| -> String {
+        let lines = paths.iter().map(|path| format!("  {}\n", path.display()));
+        lines.collect::<Vec<_>>().concat()
+    };
+    let (volumes, mut others) = (volumes(data)?, entries(data)?);
+    let mut text = String::new();
+    if !volumes.is_empty() {
+        others.retain(|path| !path.ends_with(VOLUMES));
+        text += &format!(
+            "kept volume data, which its claims use again if the node rejoins under the same name:\n{}\
+             to delete it: trireme leave --data {} --delete-volumes\n",
+            lines(&volumes),
+            data.display()
+        );
+    }
+    if !others.is_empty() {
+        text += &format!(
+            "kept files that the node cannot recreate; delete them yourself if they are no longer needed:\n{}",
+            lines(&others)
+        );
+    }
+    Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::mount::{MsFlags, mount};
+
+    use super::*;
+
+    fn write(data: &Path, files: &[&str]) {
+        for file in files {
+            let path = data.join(file);
+            std::fs::create_dir_all(path.parent().expect("parent")).expect("directory");
+            std::fs::write(path, "content").expect("file");
+        }
+    }
+
+    #[test]
+    fn only_the_state_of_the_agent_is_deleted() {
+        let scratch = tempfile::tempdir().expect("directory");
+        let data = scratch.path();
+        let state = [
+            IDENTITY,
+            "pods/u/pod.json",
+            "tls/node-key.pem",
+            "ipv6.json.new",
+        ];
+        let kept = [
+            "volumes/pvc-1_default_db/rows",
+            "manifests/web.yaml",
+            "built/images.json",
+            "plugins/driver/data/rows",
+            "host-path/rows",
+            "server.json",
+            "store/CURRENT",
+            "tls/ca.pem",
+            "tls/ca-key.pem",
+        ];
+        write(data, &state);
+        write(data, &kept);
+        remove_state(data).expect("removed");
+        for file in state {
+            assert!(!data.join(file).exists(), "{file} remains");
+        }
+        for file in kept {
+            assert!(data.join(file).exists(), "{file} is deleted");
+        }
+        let report = describe_kept(data).expect("listed");
+        for text in ["pvc-1_default_db\n", "--delete-volumes", "manifests\n"] {
+            assert!(report.contains(text), "{report}");
+        }
+    }
+
+    #[test]
+    fn mounted_volumes_are_unmounted_and_not_emptied() {
+        if !nix::unistd::geteuid().is_root() {
+            eprintln!("skipped: mounting needs root");
+            return;
+        }
+        let scratch = tempfile::tempdir().expect("directory");
+        let root = scratch.path().canonicalize().expect("path");
+        // The kernel escapes these characters in its list of mounts.
+        let (data, disk) = (root.join("a\\b\tc d"), root.join("disk"));
+        write(&disk, &["rows"]);
+        let points = ["pods/u/volumes/kubernetes.io~nfs/v", VOLUMES].map(|it| data.join(it));
+        for point in &points {
+            std::fs::create_dir_all(point).expect("directory");
+            let none = None::<&str>;
+            mount(Some(&disk), point, none, MsFlags::MS_BIND, none).expect("mounted");
+        }
+        let refused = remove_tree(&data.join("pods"));
+        let removed = remove_state(&data);
+        let volumes_stay_mounted = points[1].join("rows").exists();
+        unmount(&data).expect("unmounted");
+        removed.expect("removed");
+        assert!(refused.is_err() && volumes_stay_mounted);
+        assert!(disk.join("rows").exists() && !data.join("pods").exists());
+    }
+
+    #[test]
+    fn a_directory_without_a_node_is_not_changed() {
+        let scratch = tempfile::tempdir().expect("directory");
+        write(scratch.path(), &["server.json", "volumes/photos/1"]);
+        let options = Options {
+            data: scratch.path().to_owned(),
+            cgroup_root: None,
+            delete_volumes: true,
+        };
+        assert!(run(options).is_err());
+        assert_eq!(entries(scratch.path()).expect("listed").len(), 2);
+        assert!(scratch.path().join("volumes/photos/1").exists());
+    }
 }

@@ -1,10 +1,13 @@
 //! Claims: data outlive their pods, and go with their claim.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use e2e::cluster::trireme;
 use e2e::{Cluster, Kubectl, Registry, eventually};
+use nix::sys::signal::Signal;
 
 const PATIENCE: Duration = Duration::from_secs(90);
 const KUBECTL: &str = "1.37";
@@ -165,5 +168,145 @@ fn gone(kubectl: &Kubectl, volume: &str, directory: &Path) -> Result<()> {
         Ok(())
     })?;
     ensure!(!directory.exists(), "{} is gone", directory.display());
+    Ok(())
+}
+
+const CLAIM_WITH_POD: &str = "apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: NAME}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: NAME}
+spec:
+  tolerations: [{operator: Exists}]
+  containers: [{name: main, image: trireme.local/hello, volumeMounts: [{name: data, mountPath: /data}]}]
+  volumes: [{name: data, persistentVolumeClaim: {claimName: NAME}}]
+";
+
+/// Runs the binary under test, in the network namespace of `machine` if one is named, and returns its output.
+fn run(cluster: &Cluster, machine: Option<&str>, arguments: &[&str]) -> Result<String> {
+    let mut command = Command::new("env");
+    if let Some(machine) = machine {
+        let namespace = cluster.machine(machine)?["namespace"].clone();
+        let namespace = namespace.as_str().context("a path")?;
+        command.args(["nsenter", &format!("--net={namespace}")]);
+    }
+    let output = command.arg(trireme()?).args(arguments).output()?;
+    ensure!(output.status.success(), "{arguments:?}: {output:?}");
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Waits until the node runs the pod with its volume mounted.
+fn wait_until_mounted(kubectl: &Kubectl, pod: &str) -> Result<()> {
+    eventually(&format!("{pod} runs"), PATIENCE, || {
+        ensure!(kubectl.ok(&["logs", pod])?.contains("listens"));
+        Ok(())
+    })?;
+    Ok(())
+}
+
+/// Follows docs/recovery.md with three claims: one intact, one whose directory is lost, and one newer than the backup.
+#[test]
+fn volume_data_survives_a_restore_and_is_never_recreated_empty() -> Result<()> {
+    let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
+    restore_and_rejoin(&cluster).with_context(|| cluster.logs())?;
+
+    // `down` on a copy deletes the copy, and `down` keeps files that it did not create.
+    let (data, copy) = (cluster.data(), cluster.scratch().join("copy"));
+    std::fs::create_dir(&copy)?;
+    std::fs::copy(data.join("up.json"), copy.join("up.json"))?;
+    run(&cluster, None, &["down", "--data", &copy.to_string_lossy()])?;
+    ensure!(!copy.exists() && data.join("server-1/server.json").exists());
+    let foreign = ["logs/application.log", "images/photo.jpg"].map(|it| data.join(it));
+    std::fs::create_dir_all(data.join("images"))?;
+    for file in &foreign {
+        std::fs::write(file, "")?;
+    }
+    run(&cluster, None, &["down", "--data", &data.to_string_lossy()])?;
+    ensure!(foreign.iter().all(|file| file.exists()));
+    ensure!(std::fs::read_dir(&data)?.count() == foreign.len());
+    Ok(())
+}
+
+fn restore_and_rejoin(cluster: &Cluster) -> Result<()> {
+    let text = |path: PathBuf| path.to_string_lossy().into_owned();
+    let (server, node) = (
+        cluster.data().join("server-1"),
+        cluster.data().join("node-1"),
+    );
+    let backup = text(cluster.scratch().join("backup"));
+    let kubectl = cluster.kubectl(KUBECTL)?;
+    let create = |kubectl: &Kubectl, name: &str| -> Result<PathBuf> {
+        eventually("the pod is created", PATIENCE, || {
+            kubectl.apply(&CLAIM_WITH_POD.replace("NAME", name))
+        })?;
+        wait_until_mounted(kubectl, name)?;
+        kubectl.ok(&["wait", "--for=condition=Ready", "pod", name])?;
+        let (_, directory) = volume_of(kubectl, name)?;
+        std::fs::write(directory.join("rows"), name)?;
+        Ok(directory)
+    };
+    let (intact, lost) = (create(&kubectl, "intact")?, create(&kubectl, "lost")?);
+    let save = ["backup", "save", &backup, "--data", &text(cluster.data())];
+    run(cluster, None, &save)?;
+    let newer = create(&kubectl, "newer")?;
+
+    let agent = cluster.end("node-1", Signal::SIGTERM)?;
+    let cgroup_root = agent.iter().skip_while(|it| *it != "--cgroup-root").nth(1);
+    let (node_data, cgroup_root) = (text(node.clone()), cgroup_root.context("a cgroup")?);
+    let leave = ["leave", "--data", &node_data, "--cgroup-root", cgroup_root];
+    let report = run(cluster, Some("node-1"), &leave)?;
+    ensure!(
+        report.contains(&text(intact.clone())) && report.contains("--delete-volumes"),
+        "{report}"
+    );
+    ensure!(std::fs::read_dir(&node)?.count() == 1, "{report}");
+    std::fs::remove_dir_all(&lost)?;
+
+    let words = cluster.end("server-1", Signal::SIGTERM)?;
+    std::fs::remove_dir_all(&server)?;
+    let address = cluster.machine("server-1")?["address"].clone();
+    let (address, data) = (
+        address.as_str().context("an address")?,
+        text(server.clone()),
+    );
+    let restore = ["backup", "restore", &backup, "--data", &data];
+    let identity = ["--name", "server-1", "--address", address];
+    run(cluster, None, &[&restore[..], &identity].concat())?;
+    cluster.go_on("server-1", &trireme()?, &words)?;
+    let (kubectl, _) = eventually("the restored server accepts its token", PATIENCE, || {
+        let kubectl = Kubectl::new(KUBECTL, &server.join("kubeconfig"), cluster.scratch())?;
+        let secrets = kubectl.ok(&["get", "secrets", "-n", "kube-system", "-o", "name"])?;
+        ensure!(secrets.matches("join-token").count() == 2, "{secrets}");
+        Ok(kubectl)
+    })?;
+    cluster.go_on("node-1", &trireme()?, &agent)?;
+
+    wait_until_mounted(&kubectl, "intact")?;
+    let claim = kubectl.json(&["get", "pvc", "intact"])?;
+    ensure!(claim["status"]["phase"] == "Bound", "{claim}");
+    ensure!(volume_of(&kubectl, "intact")?.1 == intact);
+    eventually("the missing directory is reported", PATIENCE, || {
+        let events = kubectl.ok(&["get", "events"])?;
+        for reason in ["VolumeDirectoryMissing", "FailedMount"] {
+            let reported = |line: &str| line.contains(reason) && line.contains("is missing");
+            ensure!(events.lines().any(reported), "{events}");
+        }
+        Ok(())
+    })?;
+    ensure!(!lost.exists(), "an empty directory was created");
+    std::fs::create_dir(&lost)?;
+    create(&kubectl, "fresh")?;
+    wait_until_mounted(&kubectl, "lost")?;
+    ensure!(std::fs::read_to_string(intact.join("rows"))? == "intact");
+    ensure!(std::fs::read_to_string(newer.join("rows"))? == "newer");
+
+    cluster.end("node-1", Signal::SIGTERM)?;
+    run(cluster, Some("node-1"), &leave)?;
+    let delete = [&leave[..], &["--delete-volumes"]].concat();
+    let report = run(cluster, Some("node-1"), &delete)?;
+    ensure!(!node.exists(), "{report}");
     Ok(())
 }

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use trireme_container::ContainerSpec;
+use trireme_container::{ContainerSpec, MountSource};
 use trireme_image::{Image, ImageStore, Registries};
 
 use crate::connect::local_up;
+use crate::down::{remove_file, remove_tree, unmount};
 use crate::node;
 use crate::up::state::State;
 
@@ -123,6 +124,11 @@ impl Home {
                 let user = format!("pod {}/{pod}", label("io.kubernetes.pod.namespace"));
                 used.images.insert(label("trireme.image"), user);
                 used.layers.extend(container.layers);
+                for mount in container.mounts {
+                    if let MountSource::Layers { layers, .. } = mount.source {
+                        used.layers.extend(layers);
+                    }
+                }
             }
         }
         Ok(used)
@@ -170,13 +176,40 @@ fn images_of(state: &State) -> Result<PathBuf> {
 
 /// Gives the nodes of a cluster what was built before they were there, or before they lost it.
 pub async fn give(state: &State) -> Result<()> {
-    let directory = images_of(state)?;
-    if !directory.exists() {
+    give_from(&images_of(state)?, data_of_nodes(state)).await
+}
+
+/// Gives a node that has joined the locally built images that `trireme leave` kept in its data directory.
+pub async fn give_to_node(name: &str, data: &Path) -> Result<()> {
+    give_from(
+        &data.join("built"),
+        vec![(name.to_owned(), data.to_owned())],
+    )
+    .await
+}
+
+/// Deletes the image store in `directory`. Other files there are kept, and then so is the directory.
+pub fn remove_store(directory: &Path) -> Result<()> {
+    if !directory.join("layers").is_dir() || !directory.join("unfinished").is_dir() {
         return Ok(());
     }
-    let built = ImageStore::open_whole(&directory, Registries::default()).await?;
+    remove_file(&directory.join("images.json"))?;
+    remove_file(&directory.join(format!("images.json{}", trireme_files::BESIDE)))?;
+    for part in ["blobs", "cache", "runs", "layers", "unfinished"] {
+        unmount(&directory.join(part))?;
+        remove_tree(&directory.join(part))?;
+    }
+    let _ = std::fs::remove_dir(directory);
+    Ok(())
+}
+
+async fn give_from(directory: &Path, nodes: Vec<(String, PathBuf)>) -> Result<()> {
+    if !directory.join("images.json").exists() {
+        return Ok(());
+    }
+    let built = ImageStore::open_whole(directory, Registries::default()).await?;
     let images = built.list()?;
-    for (name, data) in data_of_nodes(state) {
+    for (name, data) in nodes {
         let store = open(&data).await?;
         for image in &images {
             // A node may have fetched a newer one of the same name.
