@@ -62,7 +62,7 @@ enum Command {
     Server(server::Options),
     /// Run a node agent: containers, network, volumes
     Node(node::Options),
-    /// Take away what a node left on this machine, and its containers
+    /// Remove a node's containers, network and state from this machine; volume data is kept
     Leave(leave::Options),
     /// Run a cluster of several machines on this one
     Up(up::Options),

@@ -173,6 +173,12 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             }
             let token = read_token(options.token, options.token_file, false)?
                 .context("joining needs a token")?;
+            if let Err(error) = crate::image::give_to_node(&name, &options.data).await {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to import locally built images"
+                );
+            }
             let (address, servers) = ((address, second), &options.join);
             join(&directory, &name, address, servers, &token, &shutdown).await?
         }

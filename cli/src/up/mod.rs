@@ -88,7 +88,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     }
     let _lock = state::lock(&data)?;
     let known = State::load(&data)?;
-    let is_new = known.is_none();
+    // An interrupted start removes the cluster only if all of its state is from this run.
+    let is_new = known.is_none() && !down::check_new_cluster(&data)?;
     let mut state = match known {
         Some(state) => {
             check_size(&options, &data, &state)?;
