@@ -105,8 +105,7 @@ impl Registries {
             path: path.to_path_buf(),
             cause,
         };
-        let file: Option<File> =
-            serde_yaml_ng::from_str(text).map_err(|e| refuse(e.to_string()))?;
+        let file: Option<File> = trireme_yaml::from_str(text).map_err(|e| refuse(e.to_string()))?;
         let file = file.unwrap_or_default();
         let mut registries = Registries::default();
         for (name, mirror) in file.mirrors.unwrap_or_default() {

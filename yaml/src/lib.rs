@@ -1,0 +1,355 @@
+//! YAML parsing with resource limits: the workspace's only entry point to `serde_yaml_ng` (see `clippy.toml`).
+//!
+//! `serde_yaml_ng` loads a whole document before it checks the nesting depth, which takes time quadratic in the depth,
+//! and it expands aliases without a limit on their size. [`Checked::new`] first streams the input through the same
+//! parser and stops at the first exceeded limit. Because the parser is the same, brackets in strings, comments and block
+//! scalars never count, and no syntax can hide nesting from the check.
+//!
+//! In: text. Out: a deserializer, or a [`LimitError`] that names the limit and the line.
+//!
+//! Invariant: parsing a [`Checked`] input takes time and memory linear in its length plus [`MAX_ALIAS_BYTES`].
+//!
+//! Non-goals: syntax errors, which the deserializer reports, and writing YAML.
+
+mod libyaml;
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use serde::de::{DeserializeOwned, Error as _};
+
+use libyaml::{Event, EventKind, Parser};
+
+/// Deepest nesting of mappings and sequences, through aliases too. It is `serde_json`'s limit, so that whatever is
+/// accepted as YAML can be read back as JSON.
+pub const MAX_DEPTH: usize = 127;
+
+/// Most bytes that aliases may add, measured approximately as JSON: more than the largest stored object. A larger
+/// input may add as much as its own length.
+pub const MAX_ALIAS_BYTES: usize = 2 * 1024 * 1024;
+
+/// Limit on the sum of the nesting depths of all nodes, because libyaml's cost for a token grows with its depth. A CRD of
+/// 1.5 MiB reaches about 2 million. Inputs of more than 1 MB may have [`MAX_TOTAL_DEPTH_PER_BYTE`] for each byte.
+pub const MAX_TOTAL_DEPTH: usize = 8_000_000;
+const MAX_TOTAL_DEPTH_PER_BYTE: usize = 8;
+
+/// Most `%TAG` directives: libyaml compares each with all earlier ones. Manifests have none.
+pub const MAX_TAG_DIRECTIVES: usize = 64;
+
+/// Longest tag: a `%TAG` prefix is copied into every node that uses it.
+pub const MAX_TAG_BYTES: usize = 256;
+
+/// What a node adds to JSON besides its text: quotes or brackets, and a separator.
+const NODE_OVERHEAD_BYTES: usize = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Limit {
+    #[error("nesting exceeds the limit of {MAX_DEPTH} levels")]
+    Depth,
+    #[error("too many deeply nested values: the sum of their depths exceeds the limit of {0}")]
+    TotalDepth(usize),
+    #[error("excessive aliasing: aliases expand to more than the limit of {0} bytes")]
+    AliasBytes(usize),
+    #[error("an alias refers to a node that contains it")]
+    RecursiveAlias,
+    #[error("an anchor is defined twice; give each anchor its own name")]
+    RedefinedAnchor,
+    #[error("%TAG directives exceed the limit of {MAX_TAG_DIRECTIVES}")]
+    TagDirectives,
+    #[error("a tag exceeds the limit of {MAX_TAG_BYTES} bytes")]
+    TagBytes,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: {limit}")]
+pub struct LimitError {
+    pub limit: Limit,
+    /// Number of the document, starting at 1.
+    pub document: usize,
+    pub line: u64,
+}
+
+/// Deserializes a single document. An exceeded limit is reported like a syntax error.
+pub fn from_str<T: DeserializeOwned>(text: &str) -> Result<T, serde_yaml_ng::Error> {
+    let checked = Checked::new(text).map_err(serde_yaml_ng::Error::custom)?;
+    T::deserialize(checked.deserializer())
+}
+
+/// YAML input that is within the limits.
+#[derive(Debug)]
+pub struct Checked<'a>(Cow<'a, str>);
+
+impl<'a> Checked<'a> {
+    pub fn new(text: &'a str) -> Result<Checked<'a>, LimitError> {
+        check_directives(text)?;
+        let (usage, end) = Usage::measure(text)?;
+        if usage.redefinition.is_none() {
+            return Ok(Checked(Cow::Borrowed(text)));
+        }
+        let renamed = with_unique_anchors(text, end);
+        match Usage::measure(&renamed)?.0.redefinition {
+            None => Ok(Checked(Cow::Owned(renamed))),
+            Some(error) => Err(error),
+        }
+    }
+
+    /// Returns a deserializer, which is also an iterator over the documents.
+    #[allow(clippy::disallowed_methods)]
+    pub fn deserializer(&self) -> serde_yaml_ng::Deserializer<'_> {
+        serde_yaml_ng::Deserializer::from_str(&self.0)
+    }
+}
+
+/// libyaml reads all directives before it emits an event, so they are counted in the text.
+fn check_directives(text: &str) -> Result<(), LimitError> {
+    const LINE_STARTS: [char; 6] = ['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}', '\u{feff}'];
+    let mut directives = text
+        .match_indices("%TAG")
+        .filter(|(at, _)| *at == 0 || text[..*at].ends_with(LINE_STARTS));
+    match directives.nth(MAX_TAG_DIRECTIVES) {
+        None => Ok(()),
+        Some((at, _)) => Err(LimitError {
+            limit: Limit::TagDirectives,
+            document: 1,
+            line: text[..at].matches('\n').count() as u64 + 1,
+        }),
+    }
+}
+
+/// Renames the anchors and aliases before the byte offset `end` so that no anchor is defined twice.
+///
+/// YAML allows redefinition, but `serde_yaml_ng` then resolves aliases to the *next* anchor's node. That yields wrong
+/// values, and an expansion other than the one that was measured.
+fn with_unique_anchors(text: &str, end: usize) -> String {
+    let mut numbers = BTreeMap::new();
+    let mut renamed = String::with_capacity(text.len());
+    let mut copied = 0;
+    for (number, reference) in (1_usize..).zip(Parser::new(text).references(end)) {
+        let (Some(before), Some(name)) = (
+            text.get(copied..reference.name.start),
+            text.get(reference.name.clone()),
+        ) else {
+            break;
+        };
+        if reference.is_anchor {
+            numbers.insert(name, number);
+        }
+        renamed.push_str(before);
+        // No anchor is named 0, so an unknown alias stays unknown.
+        renamed.push_str(&numbers.get(name).unwrap_or(&0).to_string());
+        copied = reference.name.end;
+    }
+    renamed + &text[copied..]
+}
+
+/// The size of a node with its aliases expanded.
+#[derive(Clone, Copy)]
+struct Size {
+    bytes: usize,
+    /// Levels of nesting; 0 for a scalar.
+    height: usize,
+}
+
+/// What the events so far have used of the limits.
+#[derive(Default)]
+struct Usage {
+    input_bytes: usize,
+    document: usize,
+    /// The open collections, each with the index of its anchor in `sizes`.
+    open: Vec<(Size, Option<usize>)>,
+    /// The current document's anchors, as indexes into `sizes`.
+    anchors: BTreeMap<Vec<u8>, usize>,
+    /// Sizes of anchored nodes; `None` while the node is open.
+    sizes: Vec<Option<Size>>,
+    alias_bytes: usize,
+    total_depth: usize,
+    redefinition: Option<LimitError>,
+}
+
+impl Usage {
+    /// Returns the usage, and the byte offset up to which the input is valid YAML.
+    fn measure(text: &str) -> Result<(Usage, usize), LimitError> {
+        let mut usage = Usage {
+            input_bytes: text.len(),
+            ..Usage::default()
+        };
+        let end = Parser::new(text).events(|event| {
+            let line = event.line;
+            usage.add(event).map_err(|limit| usage.error(limit, line))
+        })?;
+        Ok((usage, end))
+    }
+
+    fn error(&self, limit: Limit, line: u64) -> LimitError {
+        LimitError {
+            limit,
+            document: self.document,
+            line,
+        }
+    }
+
+    fn add(&mut self, event: Event) -> Result<(), Limit> {
+        if event.tag_bytes > MAX_TAG_BYTES {
+            return Err(Limit::TagBytes);
+        }
+        let node = |bytes: usize, height| Size {
+            bytes: bytes + NODE_OVERHEAD_BYTES,
+            height,
+        };
+        match event.kind {
+            EventKind::DocumentStart => {
+                self.document += 1;
+                self.anchors.clear();
+                self.sizes.clear();
+            }
+            EventKind::Scalar { bytes } => {
+                let anchor = self.define(event.anchor, event.line);
+                self.complete(node(bytes + event.tag_bytes, 0), anchor)?;
+            }
+            EventKind::CollectionStart if self.open.len() == MAX_DEPTH => return Err(Limit::Depth),
+            EventKind::CollectionStart => {
+                let anchor = self.define(event.anchor, event.line);
+                self.open.push((node(event.tag_bytes, 1), anchor));
+            }
+            EventKind::CollectionEnd => {
+                if let Some((size, anchor)) = self.open.pop() {
+                    self.complete(size, anchor)?;
+                }
+            }
+            EventKind::Alias => {
+                // The deserializer reports an unknown anchor.
+                let size = match event.anchor.and_then(|name| self.anchors.get(&name)) {
+                    Some(index) => self.sizes[*index].ok_or(Limit::RecursiveAlias)?,
+                    None => node(0, 0),
+                };
+                if self.open.len() + size.height > MAX_DEPTH {
+                    return Err(Limit::Depth);
+                }
+                self.alias_bytes += size.bytes;
+                let limit = MAX_ALIAS_BYTES.max(self.input_bytes);
+                if self.alias_bytes > limit {
+                    return Err(Limit::AliasBytes(limit));
+                }
+                self.complete(size, None)?;
+            }
+            EventKind::Other => {}
+        }
+        Ok(())
+    }
+
+    /// Registers an anchor and returns its index in `sizes`.
+    fn define(&mut self, anchor: Option<Vec<u8>>, line: u64) -> Option<usize> {
+        let index = self.sizes.len();
+        if self.anchors.insert(anchor?, index).is_some() {
+            self.redefinition = Some(self.error(Limit::RedefinedAnchor, line));
+        }
+        self.sizes.push(None);
+        Some(index)
+    }
+
+    /// Adds a complete node to its parent.
+    fn complete(&mut self, size: Size, anchor: Option<usize>) -> Result<(), Limit> {
+        if let Some(index) = anchor {
+            self.sizes[index] = Some(size);
+        }
+        if let Some((parent, _)) = self.open.last_mut() {
+            parent.bytes += size.bytes;
+            parent.height = parent.height.max(size.height + 1);
+        }
+        self.total_depth += self.open.len();
+        let limit = MAX_TOTAL_DEPTH.max(self.input_bytes * MAX_TOTAL_DEPTH_PER_BYTE);
+        if self.total_depth > limit {
+            return Err(Limit::TotalDepth(limit));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_yaml_ng::Value;
+
+    use super::*;
+
+    fn exceeded(text: &str) -> Option<Limit> {
+        Checked::new(text).err().map(|error| error.limit)
+    }
+
+    #[test]
+    fn every_style_of_nesting_is_accepted_at_the_limit_and_rejected_past_it() {
+        let styles: [fn(usize) -> String; 6] = [
+            |depth| "[".repeat(depth) + &"]".repeat(depth),
+            |depth| "{a: ".repeat(depth) + &"}".repeat(depth),
+            |depth| "[\"]\", ']', # ]\n".repeat(depth) + &"]".repeat(depth),
+            |depth| "- ".repeat(depth) + "a",
+            |depth| (0..depth).map(|it| " ".repeat(it) + "a:\n").collect(),
+            |depth| {
+                let link = |it| format!("- &a{it} [*a{}]\n", it - 1);
+                "- &a0 x\n".to_owned() + &(1..depth).map(link).collect::<String>()
+            },
+        ];
+        for style in styles {
+            from_str::<Value>(&style(MAX_DEPTH)).expect("at the limit");
+            assert_eq!(exceeded(&style(MAX_DEPTH + 1)), Some(Limit::Depth));
+        }
+    }
+
+    #[test]
+    fn brackets_that_do_not_nest_are_accepted() {
+        let many = "[{".repeat(1000);
+        let text =
+            format!("# {many}\na: '{many}'\nb: \"\\\"{many}\"\nc: |\n  {many}\nd: x{many}\n");
+        let value: Value = from_str(&text).expect("no nesting");
+        assert_eq!(value["c"], format!("{many}\n"));
+    }
+
+    #[test]
+    fn an_error_names_the_document_the_line_and_the_limit() {
+        let text = format!("a: 1\n---\nb: {}", "[".repeat(200));
+        let error = Checked::new(&text).expect_err("too deep");
+        assert_eq!(error.document, 2);
+        let message = "line 3: nesting exceeds the limit of 127 levels";
+        assert_eq!(error.to_string(), message);
+        assert_eq!(
+            from_str::<Value>(&text).expect_err("too deep").to_string(),
+            message
+        );
+    }
+
+    #[test]
+    fn aliases_may_expand_up_to_the_limit() {
+        let scalar = "x".repeat(1024 - NODE_OVERHEAD_BYTES);
+        let aliases = |count| format!("- &a {scalar}\n{}", "- *a\n".repeat(count));
+        from_str::<Value>(&aliases(MAX_ALIAS_BYTES / 1024)).expect("at the limit");
+        assert_eq!(
+            exceeded(&aliases(MAX_ALIAS_BYTES / 1024 + 1)),
+            Some(Limit::AliasBytes(MAX_ALIAS_BYTES))
+        );
+        assert_eq!(exceeded("&a [*a]"), Some(Limit::RecursiveAlias));
+    }
+
+    #[test]
+    fn an_alias_refers_to_the_latest_anchor_of_its_name() {
+        let text = "[é, &a one, *a, &a two, *a, &b three, *b, '&a *a']";
+        let values: Vec<String> = from_str(text).expect("a redefined anchor");
+        assert_eq!(
+            values,
+            ["é", "one", "one", "two", "two", "three", "three", "&a *a"]
+        );
+        assert!(from_str::<Value>("[&a 1, &a 2, *b]").is_err());
+    }
+
+    #[test]
+    fn tags_are_limited() {
+        let directives = |count| {
+            let all: String = (0..count).map(|it| format!("%TAG !a{it}! x\n")).collect();
+            all + "--- a"
+        };
+        from_str::<Value>(&directives(MAX_TAG_DIRECTIVES)).expect("at the limit");
+        let past = directives(MAX_TAG_DIRECTIVES + 1);
+        assert_eq!(exceeded(&past), Some(Limit::TagDirectives));
+        let tag = |bytes: usize| format!("%TAG !e! {}\n--- !e!t a", "x".repeat(bytes - 1));
+        assert_eq!(exceeded(&tag(MAX_TAG_BYTES)), None);
+        assert_eq!(exceeded(&tag(MAX_TAG_BYTES + 1)), Some(Limit::TagBytes));
+    }
+}
