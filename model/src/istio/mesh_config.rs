@@ -155,7 +155,7 @@ impl MeshConfig {
         if yaml.trim().is_empty() {
             return Ok(MeshConfig::default());
         }
-        serde_yaml_ng::from_str(yaml)
+        trireme_yaml::from_str(yaml)
     }
 
     /// The options in a ConfigMap, if it is the mesh's.
@@ -182,7 +182,7 @@ impl MeshConfig {
 
     /// The paths of what the YAML says without an effect.
     pub fn unread(yaml: &str) -> Vec<String> {
-        let written: Value = serde_yaml_ng::from_str(yaml).unwrap_or_default();
+        let written: Value = trireme_yaml::from_str(yaml).unwrap_or_default();
         let mut found = Vec::new();
         unread(&written, "", &|value| value, &mut found);
         let metadata = written["defaultConfig"]["proxyMetadata"].as_object();
