@@ -3,7 +3,17 @@
 //! The crate `regex` reads nearly the same language. What differs is put into its words: the classes `\d`, `\s` and `\w`
 //! mean ASCII only, a brace that counts nothing is a plain letter, and so is a bracket within a class.
 
+mod cost;
+
 use regex::{Regex, RegexBuilder};
+
+pub use cost::Cost;
+
+/// Longest pattern. A longer one rarely compiles within [`SIZE_MAX`], but would be parsed first.
+pub const MAX_PATTERN_BYTES: usize = 64 * 1024;
+
+/// Limit on [`Cost::classes`]: 500 Unicode classes, or 20 that are case-folded over all of Unicode.
+pub const MAX_CLASS_COST: u64 = 500_000;
 
 /// Most bytes that one compiled expression may take. Definitions of 1000 kinds have thousands of them.
 const SIZE_MAX: usize = 1024 * 1024;
@@ -26,6 +36,19 @@ pub fn compile_whole(pattern: &str) -> Result<Regex, String> {
 
 /// The same, with at most so many bytes when compiled.
 pub fn compile_within(pattern: &str, size_max: usize) -> Result<Regex, String> {
+    if pattern.len() > MAX_PATTERN_BYTES {
+        return Err(format!(
+            "error parsing regexp: its {} bytes exceed the limit of {MAX_PATTERN_BYTES}",
+            pattern.len()
+        ));
+    }
+    let cost = Cost::of(pattern).classes;
+    if cost > MAX_CLASS_COST {
+        return Err(format!(
+            "error parsing regexp: too many Unicode or case-insensitive classes: their cost of {cost} exceeds the limit of \
+             {MAX_CLASS_COST}"
+        ));
+    }
     RegexBuilder::new(&translated(pattern))
         .size_limit(size_max)
         .dfa_size_limit(size_max)
@@ -50,9 +73,9 @@ fn translated(pattern: &str) -> String {
                 let taken = 1 + escaped.map_or(0, char::len_utf8);
                 // A class by its name: `\p{Greek}`.
                 let named = matches!(escaped, Some('p' | 'P')) && rest[taken..].starts_with('{');
-                let taken = match rest.find('}') {
-                    Some(end) if named => end + 1,
-                    _ => taken,
+                let taken = match named {
+                    true => rest.find('}').map_or(rest.len(), |end| end + 1),
+                    false => taken,
                 };
                 match escaped.and_then(|escaped| ascii_class(escaped, class)) {
                     Some(meant) => out.push_str(meant),
@@ -63,7 +86,7 @@ fn translated(pattern: &str) -> String {
             }
             '[' if class && rest.starts_with("[:") => {
                 // A class by its name: `[:alpha:]`.
-                let end = rest.find(":]").map_or(length, |end| end + 2);
+                let end = length + posix_class(&rest[1..]).map_or(0, str::len);
                 out.push_str(&rest[..end]);
                 rest = &rest[end..];
                 continue;
@@ -93,7 +116,7 @@ fn translated(pattern: &str) -> String {
                 out.push('\\');
                 out.push(letter);
             }
-            '{' if !class && !counts(rest) => out.push_str("\\{"),
+            '{' if !class && repetition(&rest[1..]).is_none() => out.push_str("\\{"),
             _ => out.push(letter),
         }
         rest = &rest[length..];
@@ -119,16 +142,22 @@ fn ascii_class(letter: char, within: bool) -> Option<&'static str> {
     })
 }
 
-/// Whether a brace says how often: `{2}`, `{2,}`, `{2,3}`.
-fn counts(rest: &str) -> bool {
-    let Some((inner, _)) = rest[1..].split_once('}') else {
-        return false;
-    };
-    let digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    match inner.split_once(',') {
-        Some((least, most)) => !least.is_empty() && digits(least) && digits(most),
-        None => !inner.is_empty() && digits(inner),
-    }
+/// Returns the bounds of a counted repetition (`2`, `2,` or `2,3`), given the text after its opening brace.
+fn repetition(rest: &str) -> Option<&str> {
+    let end = rest.find(|it: char| !it.is_ascii_digit() && it != ',')?;
+    let bounds = &rest[..end];
+    let is_valid = rest[end..].starts_with('}')
+        && bounds.starts_with(|it: char| it.is_ascii_digit())
+        && bounds.matches(',').count() <= 1;
+    is_valid.then_some(bounds)
+}
+
+/// Returns `:alpha:]` or `:^alpha:]`, given the text after an opening bracket inside a class.
+fn posix_class(rest: &str) -> Option<&str> {
+    let name = rest.strip_prefix(':')?;
+    let after = name.trim_start_matches(|it: char| it.is_ascii_lowercase() || it == '^');
+    let after = after.strip_prefix(":]")?;
+    Some(&rest[..rest.len() - after.len()])
 }
 
 #[cfg(test)]
