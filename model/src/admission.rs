@@ -21,7 +21,7 @@ pub use crate::cel::{Asked, Authority};
 pub use condition::{Conditions, Match};
 pub use constraints::{Constraints, Request};
 pub use evaluate::Data;
-pub(crate) use expression::{Known, Wanted, compile};
+pub(crate) use expression::{Known, VariableTypes, Wanted, compile};
 pub use mutating::Mutating;
 pub use types::check_types;
 pub use validating::{Judgement, Refusal, Validating};

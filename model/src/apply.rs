@@ -31,6 +31,9 @@ use walk::{Comparison, compare, compare_fields, field_set, merge, prune, wholes}
 /// Longest name of a field manager, as in Kubernetes.
 pub const MANAGER_NAME_MAX_BYTES: usize = 128;
 
+/// Most conflicts that an error lists: each repeats its whole path and its manager.
+const MAX_LISTED_CONFLICTS: usize = 1000;
+
 /// The manager that owns what an object held before anyone applied or was tracked.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
@@ -120,7 +123,7 @@ pub fn apply_subresource(
     let root = Some(Shape::Map(shape::root(kind)));
     let configuration = applied;
     let applied = part(kind, subresource, applied);
-    let mut set = field_set(&applied, root, "").map_err(|fault| untyped(kind, &applied, &fault))?;
+    let mut set = field_set(&applied, root).map_err(|fault| untyped(kind, &applied, &fault))?;
     ignore_server_fields(&mut set);
 
     let applier = Manager::applier(manager, subresource);
@@ -207,7 +210,7 @@ pub fn merged(kind: &Kind, live: &Value, applied: &Value) -> Result<Value, Strin
             atomic.join(", ")
         ));
     }
-    field_set(applied, root, "")
+    field_set(applied, root)
         .map_err(|fault| format!("failed to convert patch object to typed object: {fault}"))?;
     Ok(merge(live, applied, root))
 }
@@ -368,21 +371,25 @@ fn conflicts<'a>(
     managers: &'a Managers,
     applier: &Manager,
     changed: &FieldSet,
-) -> Vec<(&'a Manager, Vec<String>)> {
+) -> Vec<(&'a Manager, FieldSet)> {
     managers
         .0
         .iter()
         .filter(|(manager, _)| *manager != applier)
-        .map(|(manager, ownership)| (manager, ownership.set.intersection(changed).paths()))
+        .map(|(manager, ownership)| (manager, ownership.set.intersection(changed)))
         .filter(|(_, paths)| !paths.is_empty())
         .collect()
 }
 
-fn conflict(conflicts: &[(&Manager, Vec<String>)]) -> Status {
+fn conflict(conflicts: &[(&Manager, FieldSet)]) -> Status {
     let count: usize = conflicts.iter().map(|(_, paths)| paths.len()).sum();
     let mut lines = Vec::new();
     let mut causes = Vec::new();
-    for (manager, paths) in conflicts {
+    for (manager, set) in conflicts {
+        let paths = set.paths(MAX_LISTED_CONFLICTS - causes.len());
+        if paths.is_empty() {
+            break;
+        }
         lines.push(format!("conflicts with {}:", manager.describe()));
         for path in paths {
             lines.push(format!("- {path}"));
@@ -393,11 +400,14 @@ fn conflict(conflicts: &[(&Manager, Vec<String>)]) -> Status {
             }));
         }
     }
+    if count > causes.len() {
+        lines.push(format!("and {} more", count - causes.len()));
+    }
     let message = match conflicts {
-        [(manager, paths)] if paths.len() == 1 => format!(
+        [(manager, set)] if count == 1 => format!(
             "Apply failed with 1 conflict: conflict with {}: {}",
             manager.describe(),
-            paths[0]
+            set.paths(1).concat()
         ),
         _ => format!("Apply failed with {count} conflicts: {}", lines.join("\n")),
     };

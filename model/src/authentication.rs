@@ -100,7 +100,7 @@ impl Configuration {
     /// All that is wrong with it, each with its field.
     pub fn parse(text: &str, own: &str) -> Result<Configuration, Vec<String>> {
         let file: file::File =
-            serde_yaml_ng::from_str(text).map_err(|error| vec![error.to_string()])?;
+            trireme_yaml::from_str(text).map_err(|error| vec![error.to_string()])?;
         let mut errors = Errors::new();
         let configuration = check::configuration(file, own, &mut errors);
         match errors.is_empty() {

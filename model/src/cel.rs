@@ -138,13 +138,39 @@ impl Program {
     }
 }
 
+/// Returns the estimated cost of compiling the constant regular expressions in an expression.
+pub(crate) fn regex_cost(text: &str) -> u64 {
+    const FUNCTIONS: [&str; 3] = ["matches", "find", "findAll"];
+    if !FUNCTIONS.iter().any(|name| text.contains(name)) {
+        return 0;
+    }
+    // An expression that does not parse compiles nothing.
+    let Ok(root) = parse::parse(text) else {
+        return 0;
+    };
+    let mut cost = 0;
+    root.visit(&mut |part| {
+        if let Node::Call(call) = &part.node
+            && FUNCTIONS.contains(&call.name.as_str())
+            && let Some(pattern) = call.arguments.get(usize::from(call.target.is_none()))
+            && let Node::Constant(Constant::Text(pattern)) = &pattern.node
+        {
+            cost += crate::pattern::Cost::of(pattern).total();
+        }
+    });
+    cost
+}
+
 /// Most problems of one expression that are told.
 const PROBLEMS_MAX: usize = 100;
+
+/// Each problem quotes its line, so a long expression reports only as many as fit into this.
+const MAX_QUOTED_BYTES: usize = 128 * 1024;
 
 /// Each problem with its line, and a mark below its place.
 fn told(text: &str, mut problems: Vec<Problem>) -> String {
     problems.sort_by_key(|problem| problem.at);
-    problems.truncate(PROBLEMS_MAX);
+    problems.truncate((MAX_QUOTED_BYTES / text.len().max(1)).clamp(1, PROBLEMS_MAX));
     let shown = problems.iter().map(|problem| {
         let before: String = text.chars().take(problem.at).collect();
         let number = before.matches('\n').count();

@@ -22,6 +22,7 @@ pub mod authentication;
 pub mod bootstrap;
 mod cel;
 pub mod certificates;
+pub mod complexity;
 pub mod cron;
 pub mod defaults;
 pub mod devices;

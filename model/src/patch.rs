@@ -12,32 +12,32 @@ mod tests;
 
 use serde_json::{Value, json};
 
+use crate::complexity::{self, MAX_DEPTH};
 use crate::kinds::Kind;
 use crate::status::Status;
 
 /// Operations one JSON patch may hold, as in Kubernetes: each may copy the whole document.
 pub const JSON_PATCH_MAX_OPERATIONS: usize = 10_000;
 
-/// Largest document that a JSON patch may grow to: `copy` operations double it otherwise until
-/// memory ends. Twice the largest object that the API stores.
+/// Most bytes that the operations of a JSON patch may copy, or move to a deeper level, in total. Each `copy` can double
+/// the document. Kubernetes has the same limit on copies.
 pub const JSON_PATCH_MAX_BYTES: usize = 3 * 1024 * 1024;
+
+/// Most list items that the operations of a JSON patch may shift in total by inserting and removing before them: every
+/// operation may be at the head of a list of 5,000.
+pub const JSON_PATCH_MAX_SHIFTS: usize = 50_000_000;
 
 /// Applies a JSON patch.
 pub fn json(object: &Value, patch: &Value) -> Result<Value, Status> {
-    let patch: json_patch::Patch = serde_json::from_value(patch.clone())
-        .map_err(|error| Status::bad_request(format!("error decoding patch: {error}")))?;
-    let operations = patch.0;
-    if operations.len() > JSON_PATCH_MAX_OPERATIONS {
-        return Err(Status::new(
-            413,
-            "RequestEntityTooLarge",
-            format!(
-                "The allowed maximum operations in a JSON patch is {JSON_PATCH_MAX_OPERATIONS}, got {}",
-                operations.len()
-            ),
-            None,
-        ));
+    let count = patch.as_array().map_or(0, Vec::len);
+    if count > JSON_PATCH_MAX_OPERATIONS {
+        return Err(Status::limit_exceeded(format!(
+            "The allowed maximum operations in a JSON patch is {JSON_PATCH_MAX_OPERATIONS}, got {count}"
+        )));
     }
+    let json_patch::Patch(operations) = serde_json::from_value(patch.clone())
+        .map_err(|error| Status::bad_request(format!("error decoding patch: {error}")))?;
+    let mut usage = Usage::default();
     let mut patched = object.clone();
     for operation in &operations {
         // In Kubernetes what is missing is null: programs test so that there are no finalizers yet.
@@ -49,19 +49,84 @@ pub fn json(object: &Value, patch: &Value) -> Result<Value, Status> {
         }
         let instead = added_instead(operation, &patched);
         let operation = instead.as_ref().unwrap_or(operation);
-        json_patch::patch(&mut patched, std::slice::from_ref(operation))
+        usage.add(operation, &patched)?;
+        // Without an undo log: the document is discarded on failure.
+        json_patch::patch_unsafe(&mut patched, std::slice::from_ref(operation))
             .map_err(|error| rejected(&error.to_string()))?;
-        // Only a copy makes the document larger than document and patch together.
-        if matches!(operation, json_patch::PatchOperation::Copy(_))
-            && encoded_bytes(&patched) > JSON_PATCH_MAX_BYTES
-        {
-            return Err(Status::too_large(JSON_PATCH_MAX_BYTES));
-        }
     }
     if !patched.is_object() {
         return Err(rejected("the patched document is not an object"));
     }
     Ok(patched)
+}
+
+/// What the operations of a JSON patch have used of its limits.
+#[derive(Default)]
+struct Usage {
+    copied_bytes: usize,
+    shifts: usize,
+}
+
+impl Usage {
+    /// Accounts for an operation before it is applied to `document`.
+    fn add(
+        &mut self,
+        operation: &json_patch::PatchOperation,
+        document: &Value,
+    ) -> Result<(), Status> {
+        use json_patch::PatchOperation::{Add, Copy, Move, Remove, Replace, Test};
+        let path = operation.path().as_str();
+        let levels = |path: &str| path.matches('/').count();
+        let inserted = match operation {
+            Test(_) => return Ok(()),
+            Remove(_) => None,
+            Add(add) => Some(&add.value),
+            Replace(replace) => Some(&replace.value),
+            Copy(copy) => self.copy(document, copy.from.as_str())?,
+            Move(moved) => {
+                let from = moved.from.as_str();
+                self.shift(document, from)?;
+                match levels(path) > levels(from) {
+                    true => self.copy(document, from)?,
+                    false => None,
+                }
+            }
+        };
+        // Operations can nest values into each other until cloning or dropping them overflows the stack.
+        if inserted.is_some_and(|value| levels(path) + complexity::depth(value) > MAX_DEPTH) {
+            return Err(complexity::too_deep(MAX_DEPTH));
+        }
+        match operation {
+            Replace(_) => Ok(()),
+            _ => self.shift(document, path),
+        }
+    }
+
+    /// Returns the value at `from`, whose size counts as copied.
+    fn copy<'a>(&mut self, document: &'a Value, from: &str) -> Result<Option<&'a Value>, Status> {
+        let value = document.pointer(from);
+        self.copied_bytes += value.map_or(0, complexity::encoded_bytes);
+        if self.copied_bytes > JSON_PATCH_MAX_BYTES {
+            return Err(Status::limit_exceeded(format!(
+                "the JSON patch copies more than the limit of {JSON_PATCH_MAX_BYTES} bytes"
+            )));
+        }
+        Ok(value)
+    }
+
+    fn shift(&mut self, document: &Value, path: &str) -> Result<(), Status> {
+        let behind = path.rsplit_once('/').and_then(|(list, index)| {
+            let index: usize = index.parse().ok()?;
+            document.pointer(list)?.as_array()?.len().checked_sub(index)
+        });
+        self.shifts += behind.unwrap_or(0);
+        if self.shifts > JSON_PATCH_MAX_SHIFTS {
+            return Err(Status::limit_exceeded(format!(
+                "the JSON patch shifts more than the limit of {JSON_PATCH_MAX_SHIFTS} list items; replace the list instead"
+            )));
+        }
+        Ok(())
+    }
 }
 
 /// Kubernetes adds a member of a map where there is none to replace, against the standard, and programs rely on it: an object
@@ -108,7 +173,13 @@ pub fn strategic(kind: &Kind, object: &Value, patch: &Value) -> Result<Value, St
             "error decoding patch: a strategic merge patch must be a JSON object",
         ));
     };
-    strategic::merge_map(object.clone(), patch, shape::root(kind)).map(Value::Object)
+    strategic::merge_map(
+        object.clone(),
+        patch,
+        shape::root(kind),
+        &Default::default(),
+    )
+    .map(Value::Object)
 }
 
 /// The patch is well formed and does not fit the object.
@@ -119,21 +190,4 @@ fn rejected(cause: &str) -> Status {
         "the server rejected our request due to an error in our request",
         Some(json!({"causes": [{"field": "patch", "message": cause}]})),
     )
-}
-
-fn encoded_bytes(value: &Value) -> usize {
-    struct Count(usize);
-    impl std::io::Write for Count {
-        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0 += bytes.len();
-            Ok(bytes.len())
-        }
-        fn flush(&mut self) -> std::io::Result<()> {
-            Ok(())
-        }
-    }
-    let mut count = Count(0);
-    // Counting cannot fail, and a Value always serializes.
-    let _ = serde_json::to_writer(&mut count, value);
-    count.0
 }

@@ -4,9 +4,28 @@ mod field;
 
 pub use field::{FieldError, FieldErrorKind};
 
+use std::borrow::Cow;
+
 use serde_json::{Map, Value, json};
 
 use crate::kinds::Kind;
+
+/// Most field errors that a status lists. A request can cause one for every few bytes, each with a long message.
+pub const MAX_CAUSES: usize = 256;
+
+/// Longest field path that is quoted in full where a message can have many.
+const MAX_QUOTED_BYTES: usize = 1024;
+
+/// Returns the text, cut at [`MAX_QUOTED_BYTES`] and marked with `...` if it is longer.
+pub(crate) fn abbreviated(text: &str) -> Cow<'_, str> {
+    if text.len() <= MAX_QUOTED_BYTES {
+        return Cow::Borrowed(text);
+    }
+    Cow::Owned(format!(
+        "{}...",
+        &text[..text.floor_char_boundary(MAX_QUOTED_BYTES)]
+    ))
+}
 
 /// Why a request was refused. `Display` is the message.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -104,19 +123,29 @@ impl Status {
         Status::conflict(kind, name, why)
     }
 
-    /// The object is not what its kind allows; answers with every fault found. `errors` must not be empty.
+    /// The object is not what its kind allows; lists the first [`MAX_CAUSES`] errors. `errors` must not be empty.
     pub fn invalid(kind: &Kind, name: &str, errors: Vec<FieldError>) -> Status {
         Status::invalid_kind(kind.group(), kind.kind(), name, errors)
     }
 
     /// As [`Status::invalid`], for kinds outside the table (`DeleteOptions`, `Scale`).
-    pub fn invalid_kind(group: &str, kind: &str, name: &str, errors: Vec<FieldError>) -> Status {
+    pub fn invalid_kind(
+        group: &str,
+        kind: &str,
+        name: &str,
+        mut errors: Vec<FieldError>,
+    ) -> Status {
+        let omitted = errors.len().saturating_sub(MAX_CAUSES);
+        errors.truncate(MAX_CAUSES);
         let mut messages: Vec<String> = Vec::new();
         for error in &errors {
             let message = error.to_string();
             if !messages.contains(&message) {
                 messages.push(message);
             }
+        }
+        if omitted > 0 {
+            messages.push(format!("and {omitted} more errors"));
         }
         let joined = match messages.as_slice() {
             [one] => one.clone(),
@@ -210,6 +239,11 @@ impl Status {
 
     pub fn too_large(limit_bytes: usize) -> Status {
         let message = format!("Request entity is too large: limit is {limit_bytes}");
+        Status::new(413, "RequestEntityTooLarge", message, None)
+    }
+
+    /// The request exceeds a limit other than its size in bytes. The message names the limit.
+    pub fn limit_exceeded(message: impl Into<String>) -> Status {
         Status::new(413, "RequestEntityTooLarge", message, None)
     }
 

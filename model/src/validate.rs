@@ -34,12 +34,15 @@ pub use form::{Form, Forms};
 pub(crate) use metadata::ANNOTATIONS_MAX_BYTES;
 pub use webhook::is_bundle;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde_json::Value;
 
 use crate::certificates;
+use crate::complexity;
 use crate::kinds::{self, Errors, Kind};
 use crate::mirror;
-use crate::status::FieldError;
+use crate::status::{FieldError, FieldErrorKind};
 
 /// Faults of a new object.
 pub fn create(kind: &Kind, object: &Value) -> Vec<FieldError> {
@@ -48,6 +51,9 @@ pub fn create(kind: &Kind, object: &Value) -> Vec<FieldError> {
 
 /// Faults of an object that is new or changed, and what is odd about the change, though it is allowed.
 pub fn judge(kind: &Kind, new: &Value, old: Option<&Value>) -> (Vec<FieldError>, Vec<String>) {
+    if let Err(error) = complexity::check_regex_cost(kind, new, old) {
+        return (vec![error], Vec::new());
+    }
     let mut errors = Errors::new();
     match old {
         Some(old) => metadata::update(kind, new, old, &mut errors),
@@ -65,7 +71,7 @@ pub fn judge(kind: &Kind, new: &Value, old: Option<&Value>) -> (Vec<FieldError>,
         let mut known = Errors::new();
         kind.rules().check(old, &mut known);
         forms(kind, false, old, &mut known);
-        errors.retain(|error| !known.contains(error));
+        remove_known(&mut errors, &known);
     }
     (errors, warnings)
 }
@@ -77,7 +83,22 @@ pub(crate) fn further_faults(kind: &Kind, new: &Value, old: &Value, errors: &mut
     if !found.is_empty() {
         kind.rules().check(old, &mut known);
     }
-    errors.extend(found.into_iter().filter(|error| !known.contains(error)));
+    remove_known(&mut found, &known);
+    errors.extend(found);
+}
+
+/// Removes the errors that are also in `known`, without comparing every pair.
+fn remove_known(errors: &mut Errors, known: &[FieldError]) {
+    fn key(error: &FieldError) -> (&str, FieldErrorKind, String, &str) {
+        (
+            &error.field,
+            error.kind,
+            error.value.to_string(),
+            &error.detail,
+        )
+    }
+    let known: BTreeSet<_> = known.iter().map(key).collect();
+    errors.retain(|error| !known.contains(&key(error)));
 }
 
 /// Faults by the kind's table: in the status, or beside it.
@@ -112,7 +133,7 @@ pub fn judge_status(kind: &Kind, new: &Value, old: &Value) -> (Vec<FieldError>, 
         let mut known = Errors::new();
         kind.rules().check_status(old, old, &mut known);
         forms(kind, true, old, &mut known);
-        errors.retain(|error| !known.contains(error));
+        remove_known(&mut errors, &known);
     }
     (errors, warnings)
 }
@@ -195,6 +216,18 @@ pub fn token_request(request: &Value) -> Vec<FieldError> {
 /// The elements of a list, or none.
 pub(crate) fn items(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+/// The items of a list by one of their string fields.
+pub(crate) type Index<'a> = BTreeMap<&'a str, &'a Value>;
+
+/// Indexes a list, so that checking another list against it takes linear time. Of equal keys the first counts.
+pub(crate) fn index_by<'a>(list: &'a Value, field: &str) -> Index<'a> {
+    let mut index = Index::new();
+    for item in items(list) {
+        index.entry(text(item, field)).or_insert(item);
+    }
+    index
 }
 
 /// A string field, empty where there is none.

@@ -1,6 +1,6 @@
 //! Expressions about requests: which variables they know, and what they may result in.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
 use crate::cel::{ANY, Field, Form, Merge, Program, Shape, Type};
@@ -65,7 +65,7 @@ pub(super) struct Variable {
 }
 
 /// The variables of an expression, with their types.
-pub(super) struct Scope(Vec<(String, Type)>);
+pub(super) struct Scope(Vec<(String, Type)>, VariableTypes);
 
 impl Scope {
     pub fn new(known: Known) -> Scope {
@@ -97,7 +97,7 @@ impl Scope {
             }
         }
         let owned = all.into_iter().map(|(name, of)| (name.to_owned(), of));
-        Scope(owned.collect())
+        Scope(owned.collect(), VariableTypes::default())
     }
 
     /// Reads variables, each of which knows those before it, and knows them from now on.
@@ -111,7 +111,9 @@ impl Scope {
                 Ok(program) => program.result().clone(),
                 Err(_) => Type::Dyn,
             };
-            self.0.push((name.clone(), result));
+            self.1
+                .0
+                .insert(written("name").to_owned(), (name.clone(), result));
             read.push(Variable { name, expression });
         }
         read
@@ -132,12 +134,34 @@ impl Scope {
 
     /// Reads an expression that may result in anything.
     pub fn check(&self, text: &str) -> Result<Program, String> {
-        let variables: Vec<(&str, Type)> = self
-            .0
-            .iter()
-            .map(|(name, of)| (name.as_str(), of.clone()))
-            .collect();
-        Program::compile(text, &ANY, &variables)
+        self.check_with(text, &self.1)
+    }
+
+    fn check_with(&self, text: &str, variables: &VariableTypes) -> Result<Program, String> {
+        // Only the variables that the text may name: a policy can have thousands, and as many expressions.
+        let words = text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
+        let words: BTreeSet<&str> = words.collect();
+        let named = words.into_iter().filter_map(|word| variables.0.get(word));
+        let all = self.0.iter().chain(named);
+        let all: Vec<(&str, Type)> = all.map(|(name, of)| (name.as_str(), of.clone())).collect();
+        Program::compile(text, &ANY, &all)
+    }
+}
+
+/// The qualified names and types of a policy's variables, by name, so that each is compiled once and not for every
+/// expression that can use it.
+#[derive(Default)]
+pub(crate) struct VariableTypes(BTreeMap<String, (String, Type)>);
+
+impl VariableTypes {
+    /// Adds a variable, which can use those before it.
+    pub fn add(&mut self, known: Known, variable: &serde_json::Value) {
+        let written = |field: &str| variable[field].as_str().unwrap_or_default();
+        let program = Scope::new(known).check_with(written("expression"), self);
+        let result = program.map_or(Type::Dyn, |program| program.result().clone());
+        let name = written("name");
+        self.0
+            .insert(name.to_owned(), (format!("variables.{name}"), result));
     }
 }
 
@@ -145,12 +169,15 @@ impl Scope {
 pub(crate) fn compile(
     text: &str,
     known: Known,
-    variables: &[serde_json::Value],
+    variables: &VariableTypes,
     wanted: Wanted,
 ) -> Result<(), String> {
-    let mut scope = Scope::new(known);
-    scope.add(variables);
-    scope.read(text, wanted).program.map(|_| ())
+    let program = Scope::new(known).check_with(text, variables);
+    wanted.check(
+        program
+            .map_err(|why| format!("compilation failed: {why}"))?
+            .result(),
+    )
 }
 
 fn object(fields: Vec<(&str, Shape)>) -> Shape {

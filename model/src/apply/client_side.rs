@@ -32,7 +32,7 @@ pub(super) fn last_applied(kind: &Kind, live: &Value) -> FieldSet {
     }
     let last = part(kind, "", &last);
     let root = Some(Shape::Map(shape::root(kind)));
-    let Ok(mut set) = field_set(&last, root, "") else {
+    let Ok(mut set) = field_set(&last, root) else {
         return FieldSet::default();
     };
     let changed = compare(&last, &part(kind, "", live), root);

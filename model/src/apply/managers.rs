@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::set::FieldSet;
 use crate::meta;
+use crate::status::abbreviated;
 
 /// Managers that only update are remembered up to this many, as in Kubernetes; the oldest are then
 /// merged into one, so that the list cannot grow with every new client name.
@@ -51,12 +52,15 @@ impl Manager {
 
     /// As conflicts name it.
     pub fn describe(&self) -> String {
-        let mut text = format!("{:?}", self.name);
+        let mut text = format!("{:?}", abbreviated(&self.name));
         if !self.subresource.is_empty() {
-            text.push_str(&format!(" with subresource {:?}", self.subresource));
+            text.push_str(&format!(
+                " with subresource {:?}",
+                abbreviated(&self.subresource)
+            ));
         }
         if self.operation == Operation::Update {
-            text.push_str(&format!(" using {}", self.api_version));
+            text.push_str(&format!(" using {}", abbreviated(&self.api_version)));
         }
         text
     }
@@ -133,30 +137,34 @@ impl Managers {
 
     /// Merges the oldest updaters until their number is within the limit.
     fn cap(&mut self) {
-        loop {
-            let mut updaters: Vec<(String, Manager)> = self
-                .0
-                .iter()
-                .filter(|(manager, _)| manager.operation == Operation::Update)
-                .map(|(manager, ownership)| (ownership.time.clone(), manager.clone()))
-                .collect();
-            if updaters.len() <= UPDATE_MANAGERS_MAX {
+        let updaters = self
+            .0
+            .iter()
+            .filter(|(it, _)| it.operation == Operation::Update);
+        let mut count = updaters.clone().count();
+        if count <= UPDATE_MANAGERS_MAX {
+            return;
+        }
+        let mut by_age: Vec<(String, Manager)> = updaters
+            .filter(|(manager, _)| manager.name != ANCIENT_CHANGES)
+            .map(|(manager, ownership)| (ownership.time.clone(), manager.clone()))
+            .collect();
+        by_age.sort();
+        for (_, oldest) in by_age {
+            if count <= UPDATE_MANAGERS_MAX {
                 return;
             }
-            updaters.sort();
-            let oldest = updaters
-                .into_iter()
-                .map(|(_, manager)| manager)
-                .find(|manager| manager.name != ANCIENT_CHANGES);
-            let Some(oldest) = oldest else { return };
             let Some(ownership) = self.0.remove(&oldest) else {
-                return;
+                continue;
             };
             let ancient = Manager::updater(ANCIENT_CHANGES, "", &oldest.api_version);
             match self.0.get_mut(&ancient) {
                 Some(existing) => {
                     existing.set.union(&ownership.set);
-                    existing.time = existing.time.clone().max(ownership.time);
+                    if ownership.time > existing.time {
+                        existing.time = ownership.time;
+                    }
+                    count -= 1;
                 }
                 None => {
                     self.0.insert(ancient, ownership);

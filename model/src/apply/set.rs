@@ -8,6 +8,8 @@ use std::fmt::Write as _;
 
 use serde_json::{Map, Value};
 
+use crate::status::abbreviated;
+
 /// A tree of paths; `member` says whether the path that ends here is in the set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct FieldSet {
@@ -90,6 +92,15 @@ impl FieldSet {
         if other.member {
             self.member = false;
         }
+        // Iterates over the smaller side: one large set may be subtracted from thousands of managers' small ones.
+        if self.children.len() < other.children.len() {
+            return self.children.retain(|element, mine| {
+                if let Some(child) = other.children.get(element) {
+                    mine.difference(child);
+                }
+                !mine.is_empty()
+            });
+        }
         for (element, child) in &other.children {
             if let Some(mine) = self.children.get_mut(element) {
                 mine.difference(child);
@@ -149,19 +160,28 @@ impl FieldSet {
         Value::Object(map)
     }
 
-    /// Every path as people read it: `.spec.containers[name="a"].image`.
-    pub fn paths(&self) -> Vec<String> {
+    /// Returns the number of paths.
+    pub fn len(&self) -> usize {
+        usize::from(self.member) + self.children.values().map(FieldSet::len).sum::<usize>()
+    }
+
+    /// Returns the first `limit` paths as people read them: `.spec.containers[name="a"].image`.
+    pub fn paths(&self, limit: usize) -> Vec<String> {
         let mut paths = Vec::new();
-        self.collect("", &mut paths);
+        self.collect("", limit, &mut paths);
         paths
     }
 
-    fn collect(&self, prefix: &str, paths: &mut Vec<String>) {
-        if self.member {
+    fn collect(&self, prefix: &str, limit: usize, paths: &mut Vec<String>) {
+        if self.member && paths.len() < limit {
             paths.push(prefix.to_string());
         }
         for (element, child) in &self.children {
-            child.collect(&format!("{prefix}{}", readable(element)), paths);
+            if paths.len() == limit {
+                return;
+            }
+            let path = format!("{prefix}{}", readable(element));
+            child.collect(&abbreviated(&path), limit, paths);
         }
     }
 }

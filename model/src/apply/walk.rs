@@ -78,19 +78,16 @@ fn item_shape(list: Option<List<'_>>) -> Option<Shape<'_>> {
     list.and_then(List::item)
 }
 
-/// The paths that an applied value sets. `path` is only for faults.
-pub(super) fn field_set(
-    value: &Value,
-    shape: Option<Shape<'_>>,
-    path: &str,
-) -> Result<FieldSet, Fault> {
+/// Returns the paths that an applied value sets. A fault's path is built as it is returned, so success builds none.
+pub(super) fn field_set(value: &Value, shape: Option<Shape<'_>>) -> Result<FieldSet, Fault> {
     let mut set = FieldSet::default();
-    match view(value, shape).map_err(|fault| format!("{path}: {fault}"))? {
+    match view(value, shape).map_err(|fault| format!(": {fault}"))? {
         View::Whole => set.member = true,
         View::Fields(map, fields) => {
             for (name, value) in map {
                 let shape = shape::field(fields, name);
-                let mut child = field_set(value, shape, &format!("{path}.{name}"))?;
+                let mut child =
+                    field_set(value, shape).map_err(|fault| format!(".{name}{fault}"))?;
                 let hollow = value.is_null() || value.as_object().is_some_and(Map::is_empty);
                 if hollow || matches!(fields, Fields::Entries(_)) {
                     child.member = true;
@@ -106,12 +103,12 @@ pub(super) fn field_set(
                     .map(|item| element(item, list))
                     .find(|it| !seen.insert(it.clone()));
                 let key = readable(&repeated.unwrap_or_default());
-                return Err(format!("{path}: duplicate entries for key {key}"));
+                return Err(format!(": duplicate entries for key {key}"));
             }
             for (element, position) in index {
-                let path = format!("{path}{}", readable(&element));
                 let mut child = match list {
-                    Some(_) => field_set(&items[position], item_shape(list), &path)?,
+                    Some(_) => field_set(&items[position], item_shape(list))
+                        .map_err(|fault| readable(&element) + &fault)?,
                     None => FieldSet::default(),
                 };
                 child.member = true;
@@ -263,17 +260,19 @@ pub(super) fn compare_fields(
 pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> Value {
     match view(applied, shape) {
         Ok(View::Fields(applied, fields)) => {
-            let mut merged = live.as_object().cloned().unwrap_or_default();
+            // Cloning the applied fields too would copy each value once for every level above it.
+            let others = live.as_object().into_iter().flatten();
+            let mut merged: Map<String, Value> = others
+                .filter(|(name, _)| !applied.contains_key(*name))
+                .map(|(name, value)| (name.clone(), value.clone()))
+                .collect();
             // In a custom resource, and in what is no type at all, null is a value like others.
             let is_typed = matches!(fields, Fields::Of(_) | Fields::Entries(_));
             for (name, value) in applied {
-                match value.is_null() && is_typed {
-                    true => merged.remove(name),
-                    false => merged.insert(
-                        name.clone(),
-                        merge(&live[name], value, shape::field(fields, name)),
-                    ),
-                };
+                if !(value.is_null() && is_typed) {
+                    let value = merge(&live[name], value, shape::field(fields, name));
+                    merged.insert(name.clone(), value);
+                }
             }
             Value::Object(merged)
         }

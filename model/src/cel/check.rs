@@ -56,18 +56,25 @@ pub fn check(root: &mut Expression, variables: &[(&str, Type)]) -> Result<Types,
     let mut checker = Checker {
         names: names.collect(),
         types: vec![Type::Dyn; size],
-        findings: Findings::default(),
+        findings: Findings::new(size),
         // What a variable leaves open has the first numbers.
         open: LETTERS,
         problems: Vec::new(),
     };
     checker.check(root);
+    let findings = checker.findings;
+    let types = checker.types.iter();
+    let types = types.map(|of| findings.resolve(of, true)).collect();
+    if findings.is_exhausted() {
+        let limit = Findings::max_steps(size);
+        let why =
+            format!("expression is too complex: type checking exceeds the limit of {limit} steps");
+        return Err(vec![Problem::new(0, why)]);
+    }
     if !checker.problems.is_empty() {
         return Err(checker.problems);
     }
-    let findings = checker.findings;
-    let types = checker.types.iter();
-    Ok(types.map(|of| findings.resolve(of, true)).collect())
+    Ok(types)
 }
 
 struct Checker {
@@ -144,6 +151,11 @@ impl Checker {
             }
             (None, Node::Fold(fold)) => self.fold(fold),
         };
+        // Resolving charges the type's size, before anything compares or prints it.
+        self.findings.resolve(&found, false);
+        if self.findings.is_exhausted() {
+            return Type::Fault;
+        }
         self.types[of.id as usize] = found.clone();
         found
     }
@@ -389,7 +401,7 @@ impl Checker {
         match (call.name.as_str(), texts.as_slice()) {
             ("matches" | "find" | "findAll", [_, (at, Some(text)), ..]) => {
                 match pattern::compile(text) {
-                    Ok(compiled) => call.pattern = Some(compiled),
+                    Ok(compiled) => call.pattern = Some((compiled, pattern::Cost::of(text))),
                     Err(_) => {
                         self.problem(*at, format!("invalid {} argument", call.name));
                     }

@@ -7,22 +7,43 @@ use super::expression::{Call, Constant, Expression, Node};
 pub const DEPTH_MAX: usize = 100;
 /// Most expressions in one, those of macros included. `optMap` writes its target twice, so that a short text could
 /// otherwise become a tree that fills the memory.
-const SIZE_MAX: u32 = 100_000;
+const SIZE_MAX: usize = 100_000;
+/// A short text has a lower limit, so that the cost of many expressions is linear in their total length. Without nested
+/// `optMap`, no macro comes near it.
+const BASE_SIZE: usize = 1_000;
+const SIZE_PER_BYTE: usize = 8;
+/// Bytes of names and constants that count as one more expression.
+const TEXT_BYTES_PER_NODE: usize = 64;
 
-pub const TOO_DEEP: &str = "max recursion depth exceeded";
+pub const TOO_DEEP: &str = "max recursion depth exceeded: the limit is 100 levels";
 
 pub type Parsed<T = Expression> = Result<T, Problem>;
 
 /// Makes expressions, each with a number of its own.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Maker {
     next: u32,
+    size: usize,
+    max_size: usize,
 }
 
 impl Maker {
+    pub fn new(text_bytes: usize) -> Maker {
+        Maker {
+            next: 0,
+            size: 0,
+            max_size: SIZE_MAX.min(BASE_SIZE + text_bytes * SIZE_PER_BYTE),
+        }
+    }
+
     pub fn make(&mut self, at: usize, node: Node) -> Parsed {
-        if self.next == SIZE_MAX {
-            return Err(Problem::new(at, "expression is too large"));
+        self.size += 1 + text_bytes(&node) / TEXT_BYTES_PER_NODE;
+        if self.size > self.max_size {
+            let why = format!(
+                "expression is too large: it exceeds the limit of {} nodes",
+                self.max_size
+            );
+            return Err(Problem::new(at, why));
         }
         let parts = node.parts().into_iter().map(|part| part.depth);
         let depth = 1 + parts.max().unwrap_or(0);
@@ -113,6 +134,24 @@ impl Maker {
             }
         };
         self.make(of.at, node)
+    }
+}
+
+/// Returns the bytes of text that a node holds itself.
+fn text_bytes(node: &Node) -> usize {
+    match node {
+        Node::Constant(Constant::Text(text))
+        | Node::Name(text)
+        | Node::Field { name: text, .. } => text.len(),
+        Node::Constant(Constant::Bytes(bytes)) => bytes.len(),
+        Node::Call(call) => call.name.len(),
+        Node::Message { name, fields } => {
+            name.len() + fields.iter().map(|(field, ..)| field.len()).sum::<usize>()
+        }
+        Node::Fold(fold) => {
+            fold.item.len() + fold.sum.len() + fold.value.as_ref().map_or(0, String::len)
+        }
+        Node::Constant(_) | Node::List(_) | Node::Map(_) => 0,
     }
 }
 

@@ -51,6 +51,11 @@ impl Meter {
         self.cost.get()
     }
 
+    /// Steps of real work so far.
+    pub fn steps(&self) -> u64 {
+        self.work.get()
+    }
+
     pub fn charge(&self, cost: u64) -> Result<(), Fault> {
         self.cost.set(self.cost.get().saturating_add(cost));
         if self.cost.get() > self.cost_max {

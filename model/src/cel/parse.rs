@@ -33,13 +33,23 @@ const RESERVED: [&str; 17] = [
     "while",
 ];
 
+/// Longest expression, in code points, as in Kubernetes.
+const MAX_CODE_POINTS: usize = 100_000;
+
 pub fn parse(text: &str) -> Parsed {
+    let size = text.chars().count();
+    if size > MAX_CODE_POINTS {
+        let why = format!(
+            "expression code point size exceeds limit: size: {size}, limit {MAX_CODE_POINTS}"
+        );
+        return Err(Problem::new(0, why));
+    }
     let tokens = token::read(text).map_err(|(at, why)| Problem::new(at, why))?;
     let mut parser = Parser {
         tokens,
         next: 0,
         depth: 0,
-        maker: Maker::default(),
+        maker: Maker::new(text.len()),
     };
     let expression = parser.expression()?;
     match parser.peek() {

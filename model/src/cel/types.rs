@@ -1,5 +1,6 @@
 //! Types of expressions: how they are written, and when one may stand where another is asked for.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -214,27 +215,73 @@ impl fmt::Display for Type {
     }
 }
 
+/// Steps of type inference that any expression may take, and more for each of its nodes. Each `.map(x, {x: x})` doubles
+/// the size of a type; ordinary expressions take a few dozen steps for a node.
+const BASE_STEPS: usize = 10_000;
+const STEPS_PER_NODE: usize = 200;
+
+/// Deepest recursion of type inference, which goes through open types too.
+const MAX_INFERENCE_DEPTH: usize = 256;
+
 /// What the open types of one expression turned out to be.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug)]
 pub struct Findings {
     known: BTreeMap<u32, Type>,
+    /// The previous values of what the current [`Findings::all_fit`] has changed.
+    undo: Vec<(u32, Option<Type>)>,
+    /// At 0, inference has exceeded a limit and its results mean nothing.
+    steps_left: Cell<usize>,
 }
 
 impl Findings {
+    pub fn new(nodes: usize) -> Findings {
+        Findings {
+            known: BTreeMap::new(),
+            undo: Vec::new(),
+            steps_left: Cell::new(Findings::max_steps(nodes)),
+        }
+    }
+
+    pub fn max_steps(nodes: usize) -> usize {
+        BASE_STEPS + nodes * STEPS_PER_NODE
+    }
+
+    pub fn is_exhausted(&self) -> bool {
+        self.steps_left.get() == 0
+    }
+
+    /// Takes a step at this depth of recursion. Returns false once a limit is exceeded.
+    fn step(&self, depth: usize) -> bool {
+        let left = self.steps_left.get().saturating_sub(1);
+        self.steps_left
+            .set(if depth > MAX_INFERENCE_DEPTH { 0 } else { left });
+        !self.is_exhausted()
+    }
+
+    fn learn(&mut self, number: u32, found: Type) {
+        self.undo.push((number, self.known.insert(number, found)));
+    }
+
     /// The type with everything put in that is known. `closed` makes the rest dynamic.
     pub fn resolve(&self, of: &Type, closed: bool) -> Type {
+        self.resolve_at(of, closed, 0)
+    }
+
+    fn resolve_at(&self, of: &Type, closed: bool, depth: usize) -> Type {
+        if !self.step(depth) {
+            return Type::Fault;
+        }
+        let resolve = |inner: &Type| self.resolve_at(inner, closed, depth + 1);
         match of {
             Type::Open(number) => match self.known.get(number) {
-                Some(known) => self.resolve(known, closed),
+                Some(known) => resolve(known),
                 None if closed => Type::Dyn,
                 None => of.clone(),
             },
-            Type::List(inner) => Type::list(self.resolve(inner, closed)),
-            Type::Map(key, value) => {
-                Type::map(self.resolve(key, closed), self.resolve(value, closed))
-            }
-            Type::Optional(inner) => Type::optional(self.resolve(inner, closed)),
-            Type::Meta(inner) => Type::Meta(Arc::new(self.resolve(inner, closed))),
+            Type::List(inner) => Type::list(resolve(inner)),
+            Type::Map(key, value) => Type::map(resolve(key), resolve(value)),
+            Type::Optional(inner) => Type::optional(resolve(inner)),
+            Type::Meta(inner) => Type::Meta(Arc::new(resolve(inner))),
             _ => of.clone(),
         }
     }
@@ -249,25 +296,34 @@ impl Findings {
         if ones.len() != others.len() {
             return false;
         }
-        let before = self.known.clone();
+        self.undo.clear();
         let fit = ones
             .iter()
             .zip(others)
-            .all(|(one, other)| self.unify(one, other));
+            .all(|(one, other)| self.unify(one, other, 0));
         if !fit {
-            self.known = before;
+            while let Some((number, before)) = self.undo.pop() {
+                match before {
+                    Some(before) => self.known.insert(number, before),
+                    None => self.known.remove(&number),
+                };
+            }
         }
         fit
     }
 
-    fn unify(&mut self, one: &Type, other: &Type) -> bool {
+    fn unify(&mut self, one: &Type, other: &Type, depth: usize) -> bool {
+        if !self.step(depth) {
+            return true;
+        }
+        let depth = depth + 1;
         if let Type::Open(number) = other
-            && let Some(fit) = self.stands_for(*number, one)
+            && let Some(fit) = self.stands_for(*number, one, depth)
         {
             return fit;
         }
         if let Type::Open(number) = one {
-            return self.stands_for(*number, other) == Some(true);
+            return self.stands_for(*number, other, depth) == Some(true);
         }
         if one.is_anything() || other.is_anything() {
             return true;
@@ -276,10 +332,10 @@ impl Findings {
             (Type::Null, _) => other.takes_null(),
             (_, Type::Null) => one.takes_null(),
             (Type::List(one), Type::List(other)) | (Type::Optional(one), Type::Optional(other)) => {
-                self.unify(one, other)
+                self.unify(one, other, depth)
             }
             (Type::Map(key, value), Type::Map(other_key, other_value)) => {
-                self.unify(key, other_key) && self.unify(value, other_value)
+                self.unify(key, other_key, depth) && self.unify(value, other_value, depth)
             }
             (Type::Meta(_), Type::Meta(_)) => true,
             _ => one == other,
@@ -287,7 +343,7 @@ impl Findings {
     }
 
     /// Whether the open type can be this one; `None` where it would contain itself.
-    fn stands_for(&mut self, number: u32, candidate: &Type) -> Option<bool> {
+    fn stands_for(&mut self, number: u32, candidate: &Type, depth: usize) -> Option<bool> {
         if *candidate == Type::Open(number) {
             return Some(true);
         }
@@ -295,7 +351,7 @@ impl Findings {
             if known == *candidate {
                 return Some(true);
             }
-            if !self.unify(candidate, &known) {
+            if !self.unify(candidate, &known, depth) {
                 return Some(false);
             }
             let wider = if candidate.covers(&known) {
@@ -303,29 +359,27 @@ impl Findings {
             } else {
                 known
             };
-            if !self.contains(&wider, number) {
-                self.known.insert(number, wider);
+            if !self.contains(&wider, number, depth) {
+                self.learn(number, wider);
             }
             return Some(true);
         }
-        if self.contains(candidate, number) {
+        if self.contains(candidate, number, depth) {
             return None;
         }
-        self.known.insert(number, candidate.clone());
+        self.learn(number, candidate.clone());
         Some(true)
     }
 
-    fn contains(&self, within: &Type, number: u32) -> bool {
+    fn contains(&self, within: &Type, number: u32, depth: usize) -> bool {
+        if !self.step(depth) {
+            return true;
+        }
+        let contains = |inner: &Type| self.contains(inner, number, depth + 1);
         match within {
-            Type::Open(other) => {
-                *other == number
-                    || self
-                        .known
-                        .get(other)
-                        .is_some_and(|known| self.contains(known, number))
-            }
-            Type::List(of) | Type::Optional(of) | Type::Meta(of) => self.contains(of, number),
-            Type::Map(key, value) => self.contains(key, number) || self.contains(value, number),
+            Type::Open(other) => *other == number || self.known.get(other).is_some_and(contains),
+            Type::List(of) | Type::Optional(of) | Type::Meta(of) => contains(of),
+            Type::Map(key, value) => contains(key) || contains(value),
             _ => false,
         }
     }
@@ -356,7 +410,7 @@ mod tests {
 
     #[test]
     fn open_types_are_found_out_once() {
-        let mut findings = Findings::default();
+        let mut findings = Findings::new(1);
         let (list, item) = (Type::list(Type::Open(0)), Type::Open(0));
         assert!(findings.all_fit(
             &[Type::list(Type::Int), Type::Int],

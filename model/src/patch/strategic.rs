@@ -3,6 +3,9 @@
 //! Directives: `$patch` (`replace`, `delete`, `merge`) in maps and list items,
 //! `$deleteFromPrimitiveList/<field>`, `$setElementOrder/<field>` and `$retainKeys`.
 
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde_json::{Map, Value};
 
 use super::rejected;
@@ -14,11 +17,45 @@ const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM: &str = "$deleteFromPrimitiveList/";
 const ELEMENT_ORDER: &str = "$setElementOrder/";
 
+/// Most bytes of keys that a patch may read from existing lists: three passes over the largest object, with room to
+/// spare. Only a patch that repeats a merge key reads a list more often.
+const MAX_INDEXED_BYTES: usize = 6 * 1024 * 1024;
+
+/// Counts the bytes of keys read from existing lists.
+#[derive(Default)]
+pub(super) struct Indexed(Cell<usize>);
+
+impl Indexed {
+    /// Returns the [`identity`] of each item of an existing list.
+    fn identities(&self, items: &[Value], key: Option<&str>) -> Result<Vec<String>, Status> {
+        let all: Vec<String> = items.iter().map(|item| identity(item, key)).collect();
+        let bytes: usize = all.iter().map(String::len).sum();
+        self.0.set(self.0.get() + bytes);
+        if self.0.get() > MAX_INDEXED_BYTES {
+            return Err(Status::limit_exceeded(format!(
+                "the strategic merge patch reads more than the limit of {MAX_INDEXED_BYTES} bytes of list keys; name each \
+                 list item only once"
+            )));
+        }
+        Ok(all)
+    }
+}
+
+/// Maps each identity to the position of its first occurrence.
+fn positions(identities: impl IntoIterator<Item = String>) -> BTreeMap<String, usize> {
+    let mut positions = BTreeMap::new();
+    for (position, identity) in identities.into_iter().enumerate() {
+        positions.entry(identity).or_insert(position);
+    }
+    positions
+}
+
 /// Merges a patch into a map whose fields have these shapes.
 pub(super) fn merge_map(
     mut original: Map<String, Value>,
     patch: &Map<String, Value>,
     fields: Fields<'_>,
+    indexed: &Indexed,
 ) -> Result<Map<String, Value>, Status> {
     match patch.get(DIRECTIVE) {
         None => {}
@@ -28,15 +65,15 @@ pub(super) fn merge_map(
         Some(other) => return Err(unknown_directive(other)),
     }
     retain_keys(&mut original, patch)?;
-    let orders = orders(&original, patch, fields);
+    let orders = orders(&original, patch, fields, indexed)?;
     for (name, value) in patch {
         if let Some(list) = name.strip_prefix(DELETE_FROM) {
-            delete_primitives(&mut original, list, value)?;
+            delete_primitives(&mut original, list, value, indexed)?;
         } else if let Some(list) = name.strip_prefix(ELEMENT_ORDER) {
             // The lists themselves were, or will be, merged under their own names; order last.
             check_order(patch, list, value, fields)?;
         } else if name != DIRECTIVE && name != RETAIN_KEYS {
-            merge_field(&mut original, name, value, fields)?;
+            merge_field(&mut original, name, value, fields, indexed)?;
         }
     }
     for order in orders {
@@ -52,6 +89,7 @@ fn merge_field(
     name: &str,
     value: &Value,
     fields: Fields<'_>,
+    indexed: &Indexed,
 ) -> Result<(), Status> {
     if value.is_null() {
         original.remove(name);
@@ -65,11 +103,13 @@ fn merge_field(
             before,
             patch,
             shape::patched_fields(fields, name),
+            indexed,
         )?),
         (Some(Value::Array(before)), Value::Array(patch)) => Value::Array(merge_list(
             before,
             patch,
             shape::patched_list(fields, name),
+            indexed,
         )?),
         (_, value) => plain(value),
     };
@@ -85,13 +125,19 @@ fn merge_key(fields: Fields<'_>, list: &str) -> Option<&'static str> {
     }
 }
 
-fn merge_list(original: Vec<Value>, patch: &[Value], how: Patch) -> Result<Vec<Value>, Status> {
+fn merge_list(
+    original: Vec<Value>,
+    patch: &[Value],
+    how: Patch,
+    indexed: &Indexed,
+) -> Result<Vec<Value>, Status> {
     match how {
-        Patch::ByKey(key, fields) => merge_items(original, patch, key, fields),
+        Patch::ByKey(key, fields) => merge_items(original, patch, key, fields, indexed),
         Patch::Add => {
+            let mut present = BTreeSet::from_iter(indexed.identities(&original, None)?);
             let mut merged = original;
             for value in patch {
-                if !merged.contains(value) {
+                if present.insert(identity(value, None)) {
                     merged.push(value.clone());
                 }
             }
@@ -110,8 +156,9 @@ fn merge_items(
     patch: &[Value],
     key: &str,
     item_fields: Fields<'_>,
+    indexed: &Indexed,
 ) -> Result<Vec<Value>, Status> {
-    let mut merged = original;
+    let mut deleted = BTreeSet::new();
     let mut additions: Vec<&Map<String, Value>> = Vec::new();
     let mut is_whole = false;
     for item in patch {
@@ -131,8 +178,7 @@ fn merge_items(
                 }
             }
             Some(Value::String(directive)) if directive == "delete" => {
-                let unwanted = key_of(item, key)?;
-                merged.retain(|existing| existing.get(key) != Some(unwanted));
+                deleted.insert(key_of(item, key)?.to_string());
             }
             Some(other) => return Err(unknown_directive(other)),
         }
@@ -141,17 +187,25 @@ fn merge_items(
         let items = additions.into_iter();
         return Ok(items.map(|item| Value::Object(plain_map(item))).collect());
     }
+    let (identities, mut merged): (Vec<String>, Vec<Value>) = indexed
+        .identities(&original, Some(key))?
+        .into_iter()
+        .zip(original)
+        .filter(|(identity, _)| !deleted.contains(identity))
+        .unzip();
+    let mut positions = positions(identities);
     for item in additions {
-        let wanted = key_of(item, key)?;
-        let position = merged
-            .iter()
-            .position(|existing| existing.get(key) == Some(wanted));
+        let wanted = key_of(item, key)?.to_string();
+        let position = positions.get(&wanted).copied();
         match position.map(|index| (index, merged[index].take())) {
             Some((index, Value::Object(existing))) => {
-                merged[index] = Value::Object(merge_map(existing, item, item_fields)?);
+                merged[index] = Value::Object(merge_map(existing, item, item_fields, indexed)?);
             }
             Some((index, _)) => merged[index] = Value::Object(plain_map(item)),
-            None => merged.push(Value::Object(plain_map(item))),
+            None => {
+                positions.insert(wanted, merged.len());
+                merged.push(Value::Object(plain_map(item)));
+            }
         }
     }
     Ok(merged)
@@ -175,19 +229,19 @@ fn retain_keys(
         return Ok(());
     };
     let malformed = || Status::bad_request("invalid patch format of retainKeys");
-    let keys: Vec<&str> = keys
+    let keys: BTreeSet<&str> = keys
         .as_array()
         .ok_or_else(malformed)?
         .iter()
         .map(|key| key.as_str().ok_or_else(malformed))
         .collect::<Result<_, _>>()?;
     let contradicts = patch.iter().any(|(name, value)| {
-        !name.starts_with('$') && !value.is_null() && !keys.contains(&name.as_str())
+        !name.starts_with('$') && !value.is_null() && !keys.contains(name.as_str())
     });
     if contradicts {
         return Err(malformed());
     }
-    original.retain(|name, _| keys.contains(&name.as_str()));
+    original.retain(|name, _| keys.contains(name.as_str()));
     Ok(())
 }
 
@@ -195,22 +249,22 @@ fn delete_primitives(
     original: &mut Map<String, Value>,
     list: &str,
     unwanted: &Value,
+    indexed: &Indexed,
 ) -> Result<(), Status> {
     let unwanted = unwanted
         .as_array()
         .ok_or_else(|| Status::bad_request("invalid patch format of primitive list"))?;
     if let Some(Value::Array(items)) = original.get_mut(list) {
-        items.retain(|item| !unwanted.contains(item));
+        let unwanted: BTreeSet<String> = unwanted.iter().map(|it| identity(it, None)).collect();
+        let mut identities = indexed.identities(items, None)?.into_iter();
+        items.retain(|_| identities.next().is_some_and(|it| !unwanted.contains(&it)));
     }
     Ok(())
 }
 
-/// What identifies a list item when lists are put in order.
-fn identity<'a>(item: &'a Value, key: Option<&str>) -> &'a Value {
-    match key {
-        Some(key) => item.get(key).unwrap_or(&Value::Null),
-        None => item,
-    }
+/// Returns what identifies a list item, as JSON: its merge key, or the item itself in a list of primitives.
+fn identity(item: &Value, key: Option<&str>) -> String {
+    key.map_or(item, |key| &item[key]).to_string()
 }
 
 /// An order must be a list that names every item that the patch sets.
@@ -223,13 +277,11 @@ fn check_order(
     let malformed = || Status::bad_request("invalid patch format of setElementOrder list");
     let order = order.as_array().ok_or_else(malformed)?;
     let key = merge_key(fields, list);
+    let order: BTreeSet<String> = order.iter().map(|entry| identity(entry, key)).collect();
     let items = patch.get(list).and_then(Value::as_array);
     for item in items.into_iter().flatten() {
         let leaves = item.get(DIRECTIVE).is_some();
-        let named = order
-            .iter()
-            .any(|entry| identity(entry, key) == identity(item, key));
-        if !leaves && !named {
+        if !leaves && !order.contains(&identity(item, key)) {
             return Err(malformed());
         }
     }
@@ -242,15 +294,16 @@ struct Order<'a> {
     key: Option<&'static str>,
     /// What the patch names, by a directive or else by its own items.
     wanted: &'a [Value],
-    /// The identities of the items before the patch.
-    before: Vec<Value>,
+    /// The positions of the items before the patch, by identity.
+    before: BTreeMap<String, usize>,
 }
 
 fn orders<'a>(
     original: &Map<String, Value>,
     patch: &'a Map<String, Value>,
     fields: Fields<'_>,
-) -> Vec<Order<'a>> {
+    indexed: &Indexed,
+) -> Result<Vec<Order<'a>>, Status> {
     let order = |(name, wanted): (&'a String, &'a Value)| {
         let wanted = wanted.as_array()?;
         let list = match name.strip_prefix(ELEMENT_ORDER) {
@@ -264,14 +317,13 @@ fn orders<'a>(
             None => name.as_str(),
         };
         let key = merge_key(fields, list);
-        let before = original.get(list)?.as_array()?.iter();
-        let before = before.map(|item| identity(item, key).clone()).collect();
-        Some(Order {
+        let before = indexed.identities(original.get(list)?.as_array()?, key);
+        Some(before.map(|before| Order {
             list,
             key,
             wanted,
-            before,
-        })
+            before: positions(before),
+        }))
     };
     patch.iter().filter_map(order).collect()
 }
@@ -281,14 +333,11 @@ impl Order<'_> {
     fn arrange(&self, items: Vec<Value>) -> Vec<Value> {
         let mut arranged = Vec::with_capacity(items.len());
         let (mut named, mut others) = (Vec::new(), Vec::new());
+        let ranks = positions(self.wanted.iter().map(|it| identity(it, self.key)));
         for item in items {
             let own = identity(&item, self.key);
-            let place = self.before.iter().position(|it| it == own);
-            match self
-                .wanted
-                .iter()
-                .position(|it| identity(it, self.key) == own)
-            {
+            let place = self.before.get(&own).copied();
+            match ranks.get(&own).copied() {
                 Some(rank) => named.push((rank, place, item)),
                 None => others.push((place, item)),
             }

@@ -44,7 +44,9 @@ fn message_into(
     map: &mut Map<String, Value>,
 ) -> Result<(), String> {
     let Some(depth) = depth.checked_sub(1) else {
-        return Err("protobuf: messages are nested too deeply".to_owned());
+        return Err(format!(
+            "protobuf: messages are nested too deeply: the limit is {DEPTH_MAX} levels"
+        ));
     };
     for entry in wire::fields(bytes) {
         let (number, raw) = entry?;
@@ -153,7 +155,12 @@ fn single(shape: Shape, raw: Raw<'_>, depth: usize) -> Result<Value, String> {
         Shape::Int64 => (raw.varint()? as i64).into(),
         Shape::Double => match raw {
             Raw::Fixed64(bits) => double(f64::from_bits(bits)),
-            other => return Err(format!("protobuf: wrong wire type for a number: {other:?}")),
+            other => {
+                return Err(format!(
+                    "protobuf: wrong wire type for a number: {}",
+                    other.wire_type()
+                ));
+            }
         },
         Shape::Bytes => BASE64.encode(raw.bytes()?).into(),
         Shape::Quantity => {

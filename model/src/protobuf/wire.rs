@@ -11,6 +11,16 @@ pub enum Raw<'a> {
 }
 
 impl<'a> Raw<'a> {
+    /// Names the wire type without the value, which can be as long as the request.
+    pub fn wire_type(self) -> &'static str {
+        match self {
+            Raw::Varint(_) => "varint",
+            Raw::Fixed64(_) => "fixed64",
+            Raw::Bytes(_) => "length-delimited",
+            Raw::Fixed32 => "fixed32",
+        }
+    }
+
     pub fn bytes(self) -> Result<&'a [u8], String> {
         match self {
             Raw::Bytes(bytes) => Ok(bytes),
@@ -30,7 +40,10 @@ impl<'a> Raw<'a> {
     pub fn varint(self) -> Result<u64, String> {
         match self {
             Raw::Varint(value) => Ok(value),
-            other => Err(format!("protobuf: wrong wire type for a number: {other:?}")),
+            other => Err(format!(
+                "protobuf: wrong wire type for a number: {}",
+                other.wire_type()
+            )),
         }
     }
 }

@@ -1,11 +1,18 @@
 //! Reading JSON and YAML bytes, noticing keys that are given twice.
 
 use std::borrow::Cow;
+use std::fmt::Write as _;
 
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
-use crate::status::Status;
+use trireme_yaml::Checked;
+
+use crate::complexity::MAX_DEPTH;
+use crate::status::{Status, abbreviated};
+
+/// Most duplicate keys that are reported, as in Kubernetes: each report holds a copy of its path.
+const MAX_DUPLICATES: usize = 100;
 
 /// The text in any of the encodings that editors save: UTF-8, or UTF-16 with its byte-order mark.
 fn decoded(bytes: &[u8]) -> Result<Cow<'_, str>, Status> {
@@ -41,6 +48,13 @@ pub fn parse_json(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     .deserialize(&mut input);
     match read.and_then(|value| input.end().map(|()| value)) {
         Ok(value) => Ok((value, duplicates)),
+        Err(error) if error.to_string().starts_with("recursion limit exceeded") => {
+            let (line, column) = (error.line(), error.column());
+            let cause = format!(
+                "nesting exceeds the limit of {MAX_DEPTH} levels at line {line} column {column}"
+            );
+            Err(unreadable("json parse error", &cause))
+        }
         Err(error) => Err(unreadable("json parse error", &error)),
     }
 }
@@ -50,7 +64,8 @@ pub fn parse_yaml(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let mut path = String::new();
     let mut duplicates = Vec::new();
     let text = decoded(bytes)?;
-    let input = serde_yaml_ng::Deserializer::from_str(&text);
+    let text = Checked::new(&text).map_err(|error| unreadable("yaml parse error", &error))?;
+    let input = text.deserializer();
     match (Node {
         path: &mut path,
         duplicates: &mut duplicates,
@@ -71,29 +86,31 @@ pub fn parse_yaml(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
 }
 
 /// Where a key is repeated first, in the words of Go's reader of YAML. Ours tells lines only of errors.
-fn first_repetition(text: &str) -> Option<String> {
+fn first_repetition(text: &Checked<'_>) -> Option<String> {
     let node = Node {
         path: &mut String::new(),
         duplicates: &mut Vec::new(),
         stops: true,
     };
-    let error = node
-        .deserialize(serde_yaml_ng::Deserializer::from_str(text))
-        .err()?;
+    let error = node.deserialize(text.deserializer()).err()?;
     let said = error.to_string();
     let words = said.get(said.find("key \"")?..said.rfind(" at line")?)?;
     Some(format!("line {}: {words}", error.location()?.line()))
 }
 
 /// Parses a file of YAML documents; those without content are passed over. Each is as by [`parse_yaml`], with its number from
-/// 1 on; nothing follows one that cannot be read.
+/// 1 on; nothing follows one that cannot be read. If the file exceeds a limit, that error is the only entry.
 pub fn parse_documents(bytes: &[u8]) -> Vec<(usize, Result<(Value, Vec<String>), Status>)> {
     let text = match decoded(bytes) {
         Ok(text) => text,
         Err(status) => return vec![(1, Err(status))],
     };
+    let text = match Checked::new(&text) {
+        Ok(text) => text,
+        Err(error) => return vec![(error.document, Err(unreadable("yaml parse error", &error)))],
+    };
     let mut documents = Vec::new();
-    for (number, input) in (1..).zip(serde_yaml_ng::Deserializer::from_str(&text)) {
+    for (number, input) in (1..).zip(text.deserializer()) {
         let mut path = String::new();
         let mut duplicates = Vec::new();
         let read = Node {
@@ -174,7 +191,8 @@ impl<'de> Visitor<'de> for Node<'_> {
         let mut list = Vec::new();
         let length = self.path.len();
         loop {
-            self.path.push_str(&format!("[{}]", list.len()));
+            // Writing to a String cannot fail.
+            let _ = write!(self.path, "[{}]", list.len());
             let item = items.next_element_seed(Node {
                 path: self.path,
                 duplicates: self.duplicates,
@@ -200,9 +218,9 @@ impl<'de> Visitor<'de> for Node<'_> {
                 duplicates: self.duplicates,
                 stops: self.stops,
             })?;
-            if map.insert(key, value).is_some() {
+            if map.insert(key, value).is_some() && self.duplicates.len() < MAX_DUPLICATES {
                 self.duplicates
-                    .push(format!("duplicate field {:?}", self.path));
+                    .push(format!("duplicate field {:?}", abbreviated(self.path)));
             }
             self.path.truncate(length);
         }

@@ -18,6 +18,12 @@ pub(crate) use data::shape;
 use limits::Limits;
 pub(crate) use rules::{Rule, field_path};
 
+use crate::complexity::encoded_bytes;
+
+/// Most bytes that defaults may add to an object: twice the largest that is stored. A default is copied into every item
+/// of a list.
+const MAX_DEFAULTED_BYTES: usize = 3 * 1024 * 1024;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
     /// Nothing is said of the type.
@@ -87,6 +93,8 @@ pub struct Structural {
     pub(crate) preserves_unknown: bool,
     pub(crate) nullable: bool,
     pub(crate) default: Option<Value>,
+    /// The names of the properties that have a default.
+    defaulted: Vec<String>,
     limits: Option<Box<Limits>>,
     rules: Option<Box<rules::Rules>>,
 }
@@ -160,6 +168,12 @@ impl Structural {
                 .filter(|it| !it.is_null())
                 .cloned()
                 .map(plain_numbers),
+            defaulted: properties
+                .into_iter()
+                .flatten()
+                .filter(|(_, schema)| !schema["default"].is_null())
+                .map(|(name, _)| name.clone())
+                .collect(),
             limits: Limits::read(map),
             rules: rules::Rules::read(map),
         }
@@ -241,36 +255,44 @@ impl Structural {
         }
     }
 
-    /// Fills defaults in where a field is missing, and where a null is not allowed.
+    /// Fills defaults in where a field is missing, and where a null is not allowed. Stops after
+    /// [`MAX_DEFAULTED_BYTES`], when the object is too large to be stored.
     pub fn fill(&self, value: &mut Value) {
-        let replace = |value: &mut Value, schema: &Structural| {
-            if let (true, false, Some(default)) =
-                (value.is_null(), schema.nullable, &schema.default)
-            {
-                *value = default.clone();
-            }
-        };
+        self.fill_within(value, &mut 0);
+    }
+
+    fn fill_within(&self, value: &mut Value, added_bytes: &mut usize) {
+        if value.is_null()
+            && !self.nullable
+            && *added_bytes <= MAX_DEFAULTED_BYTES
+            && let Some(default) = &self.default
+        {
+            *added_bytes += encoded_bytes(default);
+            *value = default.clone();
+        }
         match value {
             Value::Object(map) => {
-                for (name, child) in &self.properties {
-                    if let Some(default) = &child.default
-                        && !map.contains_key(name)
+                for name in &self.defaulted {
+                    if *added_bytes > MAX_DEFAULTED_BYTES {
+                        return;
+                    }
+                    if !map.contains_key(name)
+                        && let Some(default) = &self.properties[name].default
                     {
+                        *added_bytes += name.len() + encoded_bytes(default);
                         map.insert(name.clone(), default.clone());
                     }
                 }
                 for (name, value) in map {
                     if let Some(child) = self.child(name) {
-                        replace(value, child);
-                        child.fill(value);
+                        child.fill_within(value, added_bytes);
                     }
                 }
             }
             Value::Array(list) => {
                 for item in list {
                     if let Some(items) = &self.items {
-                        replace(item, items);
-                        items.fill(item);
+                        items.fill_within(item, added_bytes);
                     }
                 }
             }

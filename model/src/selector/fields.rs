@@ -5,6 +5,7 @@ use std::fmt;
 use serde_json::Value;
 
 use super::SelectorError;
+use super::syntax::check_length;
 use crate::kinds::Kind;
 
 /// One term of a field selector: a field equals, or does not equal, a value.
@@ -32,6 +33,7 @@ impl FieldSelector {
 
     /// Reads `spec.nodeName=a,status.phase!=Failed`; unsupported fields are errors.
     pub fn parse(kind: &Kind, text: &str) -> Result<FieldSelector, SelectorError> {
+        check_length(text).map_err(SelectorError)?;
         let mut requirements = Vec::new();
         for term in split_terms(text) {
             if term.is_empty() {
@@ -127,26 +129,13 @@ fn split_terms(text: &str) -> Vec<&str> {
     terms
 }
 
+/// Splits at the first operator. A lone exclamation mark belongs to the field's name.
 fn split_term(term: &str) -> Option<(&str, bool, &str)> {
-    let at = term.find(['=', '!'])?;
-    let (field, rest) = term.split_at(at);
-    if let Some(value) = rest.strip_prefix("!=") {
-        Some((field, false, value))
-    } else if let Some(value) = rest.strip_prefix("==") {
-        Some((field, true, value))
-    } else if let Some(value) = rest.strip_prefix('=') {
-        Some((field, true, value))
-    } else {
-        // A lone exclamation mark belongs to the field's name; look behind it.
-        let offset = at + 1;
-        let (_, equal, value) = split_term(&term[offset..])?;
-        let operator = if !equal || term[..term.len() - value.len()].ends_with("==") {
-            2
-        } else {
-            1
-        };
-        Some((&term[..term.len() - value.len() - operator], equal, value))
-    }
+    let (field, value) = term.split_once('=')?;
+    Some(match field.strip_suffix('!') {
+        Some(field) => (field, false, value),
+        None => (field, true, value.strip_prefix('=').unwrap_or(value)),
+    })
 }
 
 fn unescape(value: &str) -> Result<String, SelectorError> {

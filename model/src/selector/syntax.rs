@@ -49,13 +49,19 @@ fn is_blank(c: char) -> bool {
 /// make the server build an endless list of requirements.
 const SELECTOR_MAX_BYTES: usize = 16 * 1024;
 
-fn scan(text: &str) -> Result<Vec<(Token, String)>, String> {
+/// Checks the length of a label or field selector.
+pub(super) fn check_length(text: &str) -> Result<(), String> {
     if text.len() > SELECTOR_MAX_BYTES {
         return Err(format!(
             "selector is {} bytes long, more than {SELECTOR_MAX_BYTES}",
             text.len()
         ));
     }
+    Ok(())
+}
+
+fn scan(text: &str) -> Result<Vec<(Token, String)>, String> {
+    check_length(text)?;
     let mut tokens = Vec::new();
     let mut rest = text.trim_start_matches(is_blank);
     while let Some(first) = rest.chars().next() {

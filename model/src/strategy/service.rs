@@ -1,5 +1,7 @@
 //! Updates of services: what the server allocated stays, and what belonged to a former type goes.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde_json::{Map, Value};
 
 use crate::meta::map_mut;
@@ -80,6 +82,8 @@ fn keep_node_ports(spec: &mut Map<String, Value>, old: &Value) {
             .to_owned();
         (port.get("port").and_then(Value::as_i64), protocol)
     };
+    // Reversed, so that the first of equal ports counts.
+    let stored: BTreeMap<_, _> = stored.iter().rev().map(|it| (identity(it), it)).collect();
     for port in spec
         .get_mut("ports")
         .and_then(Value::as_array_mut)
@@ -87,9 +91,7 @@ fn keep_node_ports(spec: &mut Map<String, Value>, old: &Value) {
         .flatten()
     {
         if port.get("nodePort").and_then(Value::as_i64).unwrap_or(0) == 0
-            && let Some(kept) = stored
-                .iter()
-                .find(|stored| identity(stored) == identity(port))
+            && let Some(kept) = stored.get(&identity(port))
             && let Some(node_port) = kept.get("nodePort")
         {
             map_mut(port).insert("nodePort".to_owned(), node_port.clone());
@@ -127,12 +129,12 @@ fn drop_former(spec: &mut Map<String, Value>, old: &Value, new_type: &str, old_t
     }
     if has_node_ports(old_type) && !has_node_ports(new_type) {
         drop_unchanged(spec, old, &["externalTrafficPolicy"]);
-        let stored: Vec<&Value> = old
+        let stored: BTreeSet<i64> = old
             .get("ports")
             .and_then(Value::as_array)
             .into_iter()
             .flatten()
-            .filter_map(|port| port.get("nodePort"))
+            .filter_map(|port| port["nodePort"].as_i64())
             .collect();
         for port in spec
             .get_mut("ports")
@@ -143,6 +145,7 @@ fn drop_former(spec: &mut Map<String, Value>, old: &Value, new_type: &str, old_t
             let port = map_mut(port);
             if port
                 .get("nodePort")
+                .and_then(Value::as_i64)
                 .is_some_and(|number| stored.contains(&number))
             {
                 port.remove("nodePort");

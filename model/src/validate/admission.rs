@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::{Errors, items, metadata, name, text, webhook};
-use crate::admission::{Known, Wanted, compile};
+use crate::admission::{Known, VariableTypes, Wanted, compile};
 use crate::status::FieldError;
 pub(crate) use policy::{actions, binding, mutating_policy, validating_policy};
 
@@ -80,7 +80,13 @@ fn one_webhook(hook: &Value, path: &str, same_conditions: bool, errors: &mut Err
             ..Known::default()
         };
         let place = format!("{path}.matchConditions");
-        conditions(&hook["matchConditions"], known, &[], &place, errors);
+        conditions(
+            &hook["matchConditions"],
+            known,
+            &VariableTypes::default(),
+            &place,
+            errors,
+        );
     }
     let versions = format!("{path}.admissionReviewVersions");
     review_versions(&hook["admissionReviewVersions"], &versions, errors);
@@ -137,7 +143,7 @@ fn review_versions(versions: &Value, path: &str, errors: &mut Errors) {
 fn conditions(
     conditions: &Value,
     known: Known,
-    variables: &[Value],
+    variables: &VariableTypes,
     path: &str,
     errors: &mut Errors,
 ) {
@@ -172,7 +178,7 @@ fn conditions(
 /// What an expression may say at its place.
 struct Expression<'a> {
     known: Known,
-    variables: &'a [Value],
+    variables: &'a VariableTypes,
     wanted: Wanted,
 }
 

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::{
-    Errors, Form, device, environment, form, items, name, one_of, pod, probe, resources, text,
+    Errors, Form, device, environment, form, index_by, items, name, one_of, pod, probe, resources,
+    text,
 };
 use crate::status::FieldError;
 
@@ -18,6 +19,7 @@ pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: 
     let mut names: BTreeSet<String> = BTreeSet::new();
     let mut host_ports: BTreeSet<String> = BTreeSet::new();
     let on_host = spec["hostNetwork"].as_bool().unwrap_or(false);
+    let sources = index_by(&spec["volumes"], "name");
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         let all = items(&spec[list]);
         if list == "containers" && all.is_empty() {
@@ -43,9 +45,9 @@ pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: 
             }
             resize_policy(container, &path, text(spec, "restartPolicy"), errors);
             environment::environment(container, &path, errors);
-            environment::files(container, &path, &spec["volumes"], errors);
+            environment::files(container, &path, &sources, errors);
             mounts(container, &path, volumes, errors);
-            device::devices(container, &path, &spec["volumes"], errors);
+            device::devices(container, &path, &sources, errors);
             if !container["resources"].is_null() {
                 resources::requirements(
                     &container["resources"],
@@ -229,10 +231,8 @@ fn host_port_conflicts(
 
 fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mut Errors) {
     let mut places = BTreeSet::new();
-    let is_device = |field: &str, own: &str| {
-        let mut devices = items(&container["volumeDevices"]).iter();
-        !own.is_empty() && devices.any(|device| text(device, field) == own)
-    };
+    let [device_names, device_paths] =
+        ["name", "devicePath"].map(|field| index_by(&container["volumeDevices"], field));
     for (index, mount) in items(&container["volumeMounts"]).iter().enumerate() {
         let path = format!("{path}.volumeMounts[{index}]");
         let volume = text(mount, "name");
@@ -251,11 +251,11 @@ fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mu
                 "must be unique",
             ));
         }
-        if is_device("name", volume) {
+        if !volume.is_empty() && device_names.contains_key(volume) {
             let detail = "must not already exist in volumeDevices";
             errors.push(FieldError::invalid(format!("{path}.name"), volume, detail));
         }
-        if is_device("devicePath", place) {
+        if !place.is_empty() && device_paths.contains_key(place) {
             let detail = "must not already exist as a path in volumeDevices";
             let field = format!("{path}.mountPath");
             errors.push(FieldError::invalid(field, place, detail));

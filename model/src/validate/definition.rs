@@ -9,6 +9,8 @@ mod rules;
 mod schema;
 mod structure;
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use super::{Errors, items, name, one_of, text, webhook};
@@ -160,7 +162,7 @@ fn versions(versions: &[Value], errors: &mut Errors) {
     let mut invalid = |why: &str| {
         errors.push(FieldError::invalid("spec.versions", json!(names), why));
     };
-    if (1..names.len()).any(|index| names[..index].contains(&names[index])) {
+    if BTreeSet::from_iter(&names).len() < names.len() {
         invalid("must contain unique version names");
     }
     if versions.iter().filter(|it| it["storage"] == true).count() != 1 {
@@ -222,12 +224,13 @@ fn conversion(conversion: &Value, errors: &mut Errors) {
     if reviews.is_empty() {
         return errors.push(FieldError::required(reviews_path, ""));
     }
+    let mut seen = BTreeSet::new();
     for (index, version) in reviews.iter().enumerate() {
         let mut invalid = |why: String| {
             let path = format!("{reviews_path}[{index}]");
             errors.push(FieldError::invalid(path, version.clone(), why));
         };
-        if reviews[..index].contains(version) {
+        if !seen.insert(version.as_str()) {
             invalid("duplicate version".to_owned());
             continue;
         }
@@ -251,14 +254,16 @@ fn stored_versions(object: &Value, errors: &mut Errors) {
         let why = "must have at least one stored version";
         return errors.push(FieldError::invalid(PATH, json!([]), why));
     }
-    for version in versions.iter().filter(|it| it["storage"] == true) {
+    // More than one storage version is an error of its own.
+    for version in versions.iter().filter(|it| it["storage"] == true).take(2) {
         if !stored.contains(&version["name"]) {
             let why = format!("must have the storage version {}", text(version, "name"));
             errors.push(FieldError::invalid(PATH, json!(stored), why));
         }
     }
+    let known: BTreeSet<_> = versions.iter().map(|it| it["name"].as_str()).collect();
     for (index, version) in stored.iter().enumerate() {
-        if versions.iter().any(|known| known["name"] == *version) {
+        if known.contains(&version.as_str()) {
             continue;
         }
         let given = version.as_str().unwrap_or("");

@@ -4,16 +4,14 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{Errors, items, text};
+use super::{Errors, Index, index_by, items, text};
 use crate::status::FieldError;
 
 /// `volumeDevices` of a container; `volumes` are the pod's.
-pub fn devices(container: &Value, path: &str, volumes: &Value, errors: &mut Errors) {
+pub fn devices(container: &Value, path: &str, volumes: &Index<'_>, errors: &mut Errors) {
     let (mut names, mut places) = (BTreeSet::new(), BTreeSet::new());
-    let is_mounted = |field: &str, own: &str| {
-        let mut mounts = items(&container["volumeMounts"]).iter();
-        mounts.any(|mount| text(mount, field) == own)
-    };
+    let [mount_names, mount_paths] =
+        ["name", "mountPath"].map(|field| index_by(&container["volumeMounts"], field));
     for (index, device) in items(&container["volumeDevices"]).iter().enumerate() {
         let field = |name: &str| format!("{path}.volumeDevices[{index}].{name}");
         let (name, place) = (text(device, "name"), text(device, "devicePath"));
@@ -23,7 +21,7 @@ pub fn devices(container: &Value, path: &str, volumes: &Value, errors: &mut Erro
         if !name.is_empty() && !names.insert(name) {
             refuse("name", name, "must be unique");
         }
-        let volume = items(volumes).iter().find(|it| text(it, "name") == name);
+        let volume = volumes.get(name).copied();
         let has_claim = |volume: &Value| {
             !volume["persistentVolumeClaim"].is_null() || !volume["ephemeral"].is_null()
         };
@@ -37,10 +35,10 @@ pub fn devices(container: &Value, path: &str, volumes: &Value, errors: &mut Erro
         if place.split('/').any(|part| part == "..") {
             refuse("devicePath", place, "can not contain backsteps ('..')");
         }
-        if !name.is_empty() && is_mounted("name", name) {
+        if !name.is_empty() && mount_names.contains_key(name) {
             refuse("name", name, "must not already exist in volumeMounts");
         }
-        if !place.is_empty() && is_mounted("mountPath", place) {
+        if !place.is_empty() && mount_paths.contains_key(place) {
             let why = "must not already exist as a path in volumeMounts";
             refuse("devicePath", place, why);
         }
@@ -68,7 +66,7 @@ mod tests {
             let container = json!({"volumeDevices": devices,
                 "volumeMounts": [{"name": "own", "mountPath": "/own"}]});
             let mut errors = Errors::new();
-            super::devices(&container, "c", &volumes, &mut errors);
+            super::devices(&container, "c", &index_by(&volumes, "name"), &mut errors);
             let told = errors.iter().map(ToString::to_string);
             told.collect::<Vec<_>>()
         };

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{Errors, Form, Forms, container, form, items, name, text};
+use super::{Errors, Form, Forms, Index, container, form, items, name, text};
 use crate::quantity::Quantity;
 use crate::status::FieldError;
 
@@ -87,7 +87,7 @@ pub fn environment(container: &Value, path: &str, errors: &mut Errors) {
 }
 
 /// Variables out of files, which lie in an emptyDir among `volumes`.
-pub fn files(owner: &Value, path: &str, volumes: &Value, errors: &mut Errors) {
+pub fn files(owner: &Value, path: &str, volumes: &Index<'_>, errors: &mut Errors) {
     for (index, variable) in items(&owner["env"]).iter().enumerate() {
         let reference = &variable["valueFrom"]["fileKeyRef"];
         if reference.is_null() {
@@ -101,7 +101,7 @@ pub fn files(owner: &Value, path: &str, volumes: &Value, errors: &mut Errors) {
         }
         container::no_upward(text(reference, "path"), &field("path"), errors);
         let name = text(reference, "volumeName");
-        match items(volumes).iter().find(|volume| volume["name"] == name) {
+        match volumes.get(name) {
             Some(volume) if volume["emptyDir"].is_null() => {
                 let detail = "referenced volume must be of type emptyDir";
                 errors.push(FieldError::invalid(field("volumeName"), name, detail));

@@ -1,5 +1,7 @@
 //! Rules for every object's metadata, and for the label selectors that refer to it.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use super::{Errors, Form, items, name, text};
@@ -84,7 +86,7 @@ pub fn update(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
         ));
     }
     if meta::deletion_timestamp(old).is_some() {
-        let kept = meta::finalizers(old);
+        let kept = BTreeSet::from_iter(meta::finalizers(old));
         let added: Vec<String> = meta::finalizers(new)
             .into_iter()
             .filter(|finalizer| !kept.contains(finalizer))
@@ -106,7 +108,8 @@ pub fn update(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
     if !found.is_empty() {
         let mut known = Errors::new();
         contents(kind, old, &mut known);
-        errors.extend(found.into_iter().filter(|error| !known.contains(error)));
+        super::remove_known(&mut found, &known);
+        errors.extend(found);
     }
 }
 

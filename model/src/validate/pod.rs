@@ -452,9 +452,9 @@ fn tolerations(new: &Value, old: &Value, errors: &mut Errors) {
         toleration
             .as_object_mut()
             .map(|map| map.remove("tolerationSeconds"));
-        toleration
+        toleration.to_string()
     };
-    let kept: Vec<Value> = items(&new["tolerations"]).iter().map(but_seconds).collect();
+    let kept: BTreeSet<String> = items(&new["tolerations"]).iter().map(but_seconds).collect();
     if !items(&old["tolerations"])
         .iter()
         .all(|toleration| kept.contains(&but_seconds(toleration)))
@@ -487,16 +487,13 @@ fn differences(new: &Value, old: &Value, path: &str, changed: &mut Vec<String>) 
 
 /// Changes through `pods/ephemeralcontainers`.
 pub fn ephemeral_update(new: &Value, old: &Value, errors: &mut Errors) {
-    let added = items(&new["spec"]["ephemeralContainers"]);
+    let added = super::index_by(&new["spec"]["ephemeralContainers"], "name");
     for (index, before) in items(&old["spec"]["ephemeralContainers"])
         .iter()
         .enumerate()
     {
         let name = text(before, "name");
-        match added
-            .iter()
-            .find(|container| text(container, "name") == name)
-        {
+        match added.get(name).copied() {
             None => {
                 let detail = format!("existing ephemeral containers {name:?} may not be removed\n");
                 errors.push(FieldError::forbidden("spec.ephemeralContainers", detail));

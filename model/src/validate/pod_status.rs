@@ -68,13 +68,13 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
             "field is immutable",
         ));
     }
+    let statuses = super::index_by(&old["status"]["containerStatuses"], "name");
     for (index, after) in items(&new["status"]["containerStatuses"])
         .iter()
         .enumerate()
     {
-        let ended = items(&old["status"]["containerStatuses"])
-            .iter()
-            .find(|before| before["name"] == after["name"])
+        let ended = statuses
+            .get(super::text(after, "name"))
             .map(|before| &before["state"]["terminated"])
             .filter(|terminated| !terminated.is_null());
         let Some(terminated) = ended else { continue };

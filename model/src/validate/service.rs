@@ -158,6 +158,8 @@ fn addresses(spec: &Value, errors: &mut Errors) {
 /// Cluster addresses and their families, as far as they can be judged without the cluster.
 pub fn families(spec: &Value, errors: &mut Errors) {
     const LIST: &str = "spec.clusterIPs";
+    /// More than two addresses are an error already, and each further error holds a copy of the whole list.
+    const MAX_CHECKED: usize = 8;
     let all = items(&spec["clusterIPs"]);
     let whole = |detail: &str| FieldError::invalid(LIST, spec["clusterIPs"].clone(), detail);
     let single = text(spec, "clusterIP");
@@ -173,7 +175,7 @@ pub fn families(spec: &Value, errors: &mut Errors) {
     }
     let wanted = items(&spec["ipFamilies"]);
     let mut found = BTreeSet::new();
-    for (index, address) in all.iter().enumerate() {
+    for (index, address) in all.iter().enumerate().take(MAX_CHECKED) {
         let address = address.as_str().unwrap_or("");
         if address == "None" {
             if all.len() > 1 {

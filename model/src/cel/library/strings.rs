@@ -1,5 +1,7 @@
 //! Texts: their parts, and what patterns find in them.
 
+use std::borrow::Cow;
+
 use regex::Regex;
 
 use super::unfit;
@@ -44,14 +46,18 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a>
         ("startsWith", [text, part], []) => Ok(Value::Bool(text.starts_with(part))),
         ("endsWith", [text, part], []) => Ok(Value::Bool(text.ends_with(part))),
         ("contains", [text, part], []) => Ok(Value::Bool(text.contains(part))),
-        ("matches", [text, part], []) => Ok(Value::Bool(regex(call, part)?.is_match(text))),
+        ("matches", [text, part], []) => {
+            Ok(Value::Bool(regex(call, part, text, meter)?.is_match(text)))
+        }
         ("find", [text, part], []) => {
-            let found = regex(call, part)?.find(text).map(|found| found.as_str());
+            let found = regex(call, part, text, meter)?
+                .find(text)
+                .map(|found| found.as_str());
             Ok(Value::text(found.unwrap_or_default()))
         }
         ("findAll", [text, part], most) => {
             let most = most.first().and_then(|most| usize::try_from(*most).ok());
-            let regex = regex(call, part)?;
+            let regex = regex(call, part, text, meter)?;
             let found = regex.find_iter(text).take(most.unwrap_or(usize::MAX));
             Ok(Value::list(
                 found.map(|it| Value::text(it.as_str())).collect(),
@@ -91,12 +97,32 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a>
     }
 }
 
-/// The pattern of a call, which is compiled beforehand where it does not depend on the data.
-fn regex(call: &Call, text: &str) -> Result<Regex, Fault> {
-    match &call.pattern {
-        Some(compiled) => Ok(compiled.clone()),
-        None => pattern::compile(text).map_err(Fault::Error),
+/// Steps of work for one unit of a pattern's compile cost.
+const STEPS_PER_COMPILE_UNIT: u64 = 4;
+/// Visits of an NFA state that count as one step, if a search visits every state for every byte. Searches rarely do, so
+/// a constant pattern, which the author of the rule chose, is charged less than one from the data.
+const VISITS_PER_STEP: u64 = 64;
+const CONSTANT_PATTERN_VISITS_PER_STEP: u64 = 1024;
+
+/// Returns the pattern of a call, which is compiled beforehand where it does not depend on the data. Charges for
+/// compiling it and for searching `text`: Kubernetes' cost only sees the pattern's length.
+fn regex<'c>(
+    call: &'c Call,
+    source: &str,
+    text: &str,
+    meter: &Meter,
+) -> Result<Cow<'c, Regex>, Fault> {
+    let visits = |cost: pattern::Cost| cost.states * text.len() as u64;
+    if let Some((compiled, cost)) = &call.pattern {
+        meter.work(visits(*cost) / CONSTANT_PATTERN_VISITS_PER_STEP)?;
+        return Ok(Cow::Borrowed(compiled));
     }
+    let cost = pattern::Cost::of(source);
+    meter.work(cost.total() * STEPS_PER_COMPILE_UNIT)?;
+    meter.work(visits(cost) / VISITS_PER_STEP)?;
+    pattern::compile(source)
+        .map(Cow::Owned)
+        .map_err(Fault::Error)
 }
 
 /// An index as one, if it is not beyond the end.

@@ -1,5 +1,7 @@
 //! StatefulSet: pods with names and storage of their own, one after the other.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use crate::defaults::{child, default, default_text, each, template, text as field};
@@ -161,7 +163,7 @@ fn child_of<'a>(
 /// The specification with a volume in its template for each claim, as its pods have.
 fn with_volumes(spec: &Value) -> Value {
     let mut spec = spec.clone();
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     let names: Vec<Value> = items(&spec["volumeClaimTemplates"])
         .iter()
         .map(|claim| claim["metadata"]["name"].clone())
@@ -172,7 +174,7 @@ fn with_volumes(spec: &Value) -> Value {
     }
     let volumes = &mut spec["template"]["spec"]["volumes"];
     let mut all = volumes.as_array().cloned().unwrap_or_default();
-    all.retain(|volume| !names.contains(&volume["name"]));
+    all.retain(|volume| !seen.contains(&volume["name"].to_string()));
     all.extend(
         names.into_iter().map(
             |name| json!({"name": name.clone(), "persistentVolumeClaim": {"claimName": name}}),

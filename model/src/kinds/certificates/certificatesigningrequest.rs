@@ -1,5 +1,7 @@
 //! CertificateSigningRequest: somebody's wish to have his key certified, what others have decided on it, and the certificate.
 
+use std::collections::BTreeSet;
+
 use jiff::SignedDuration;
 use serde_json::Value;
 
@@ -69,11 +71,12 @@ impl Rules for CertificateSigningRequest {
         if asked.is_empty() {
             errors.push(FieldError::required("spec.usages", ""));
         }
+        let mut seen = BTreeSet::new();
         for (index, usage) in asked.iter().enumerate() {
             let path = format!("spec.usages[{index}]");
             if !USAGES.contains(&usage.as_str().unwrap_or_default()) {
                 errors.push(FieldError::not_supported(path, usage.clone(), &USAGES));
-            } else if asked[..index].contains(usage) {
+            } else if !seen.insert(usage.as_str()) {
                 errors.push(FieldError::duplicate(path, usage.clone()));
             }
         }

@@ -1,5 +1,7 @@
 //! LimitRange: what a namespace's containers, pods and claims may ask for, and what they get that ask for nothing.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value};
 
 use crate::defaults::{child, each};
@@ -48,15 +50,14 @@ impl Rules for LimitRange {
     }
 
     fn check(&self, object: &Value, errors: &mut Errors) {
-        let mut types = Vec::new();
+        let mut types = BTreeSet::new();
         for (index, item) in items(&object["spec"]["limits"]).iter().enumerate() {
             let path = format!("spec.limits[{index}]");
             let type_ = text(item, "type");
             check_type(type_, &format!("{path}.type"), errors);
-            if types.contains(&type_) {
+            if !types.insert(type_) {
                 errors.push(FieldError::duplicate(format!("{path}.type"), type_));
             }
-            types.push(type_);
             check_item(item, type_, &path, errors);
         }
     }
@@ -94,6 +95,7 @@ fn check_type(type_: &str, path: &str, errors: &mut Errors) {
 
 fn check_item(item: &Value, type_: &str, path: &str, errors: &mut Errors) {
     let mut named: Vec<&str> = Vec::new();
+    let mut seen = BTreeSet::new();
     for side in SIDES {
         let amounts = item[side].as_object();
         if type_ == "Pod" && side.starts_with("default") {
@@ -109,7 +111,7 @@ fn check_item(item: &Value, type_: &str, path: &str, errors: &mut Errors) {
                 "Pod" | "Container" => resources::of_containers(resource, &path, errors),
                 _ => resources::known(resource, &path, errors),
             };
-            if !named.contains(&resource.as_str()) {
+            if seen.insert(resource) {
                 named.push(resource);
             }
         }

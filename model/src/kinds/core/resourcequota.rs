@@ -118,12 +118,21 @@ impl Rules for ResourceQuota {
 }
 
 fn check_scopes(scopes: &[&str], spec: &Value, path: &str, shown: &Value, errors: &mut Errors) {
-    let mut wrong = |detail: &str| {
-        errors.push(FieldError::invalid(path, shown.clone(), detail));
+    // Each error holds a copy of the whole list, so it is reported once.
+    let mut reported = BTreeSet::new();
+    let mut wrong = |detail: &'static str| {
+        if reported.insert(detail) {
+            errors.push(FieldError::invalid(path, shown.clone(), detail));
+        }
     };
+    // The resources depend only on whether a scope is `BestEffort`.
+    let mut checked = BTreeSet::new();
     for scope in scopes {
         if !SCOPES.contains(scope) {
             wrong("unsupported scope");
+        }
+        if !checked.insert(*scope == "BestEffort") {
+            continue;
         }
         let limited = match *scope {
             "BestEffort" => &OF_PODS[..1],

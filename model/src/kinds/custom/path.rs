@@ -1,9 +1,29 @@
 //! The paths by which columns find their cells: JSONPath, as kubectl has it.
 
+use std::cell::Cell;
+
 use serde_json::Value;
 
 /// Values that one path may find on its way: `..` finds some again and again.
 const FOUND_MAX: usize = 10_000;
+
+/// Longest path. It bounds the nesting of filters, and so the recursion of parsing and evaluation.
+const MAX_BYTES: usize = 2048;
+
+/// Most values that one evaluation may visit. Nested filters with `..` would otherwise take exponential time.
+const MAX_VISITS: usize = 200_000;
+
+/// Counts the values that an evaluation visits.
+#[derive(Default)]
+struct Visits(Cell<usize>);
+
+impl Visits {
+    /// Returns `None` once the limit is exceeded, which leaves the cell empty.
+    fn add(&self, count: usize) -> Option<()> {
+        self.0.set(self.0.get() + count);
+        (self.0.get() <= MAX_VISITS).then_some(())
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Path(Vec<Step>);
@@ -45,6 +65,11 @@ enum Operator {
 
 impl Path {
     pub fn parse(path: &str) -> Result<Path, String> {
+        if path.len() > MAX_BYTES {
+            return Err(format!(
+                "the JSONPath exceeds the limit of {MAX_BYTES} bytes"
+            ));
+        }
         let mut steps = Vec::new();
         let mut rest = path;
         while !rest.is_empty() {
@@ -89,15 +114,17 @@ impl Path {
 
     /// The first value at the path; none where a step cannot be taken.
     pub fn find<'a>(&self, object: &'a Value) -> Option<&'a Value> {
-        self.all(object)?.first().copied()
+        self.all(object, &Visits::default())?.first().copied()
     }
 
-    fn all<'a>(&self, object: &'a Value) -> Option<Vec<&'a Value>> {
+    fn all<'a>(&self, object: &'a Value, visits: &Visits) -> Option<Vec<&'a Value>> {
         let mut found = vec![object];
         for step in &self.0 {
             let mut next = Vec::new();
             for value in found {
-                step.take(value, &mut next)?;
+                let before = next.len();
+                step.take(value, &mut next, visits)?;
+                visits.add(1 + next.len() - before)?;
                 if next.len() >= FOUND_MAX {
                     break;
                 }
@@ -216,13 +243,18 @@ fn operand(text: &str) -> Option<Operand> {
 
 impl Step {
     /// Adds what the step finds in a value. `None`: it cannot be taken there.
-    fn take<'a>(&self, value: &'a Value, found: &mut Vec<&'a Value>) -> Option<()> {
+    fn take<'a>(
+        &self,
+        value: &'a Value,
+        found: &mut Vec<&'a Value>,
+        visits: &Visits,
+    ) -> Option<()> {
         match (self, value) {
             (Step::Field(name), value) => found.extend(value.get(name)),
             (Step::All, Value::Object(map)) => found.extend(map.values()),
             (Step::All, Value::Array(list)) => found.extend(list),
             (Step::All, _) => {}
-            (Step::Below, value) => below(value, found),
+            (Step::Below, value) => below(value, found, visits)?,
             (Step::Items { .. } | Step::Where(..), Value::Null) => {}
             (Step::Items { from, to, by, one }, Value::Array(list)) => {
                 let place = |number: i64| match usize::try_from(number) {
@@ -242,7 +274,7 @@ impl Step {
             }
             (Step::Where(left, test), Value::Array(list)) => {
                 for item in list {
-                    if holds(item, left, test.as_ref())? {
+                    if holds(item, left, test.as_ref(), visits)? {
                         found.push(item);
                     }
                 }
@@ -253,27 +285,32 @@ impl Step {
     }
 }
 
-fn below<'a>(value: &'a Value, found: &mut Vec<&'a Value>) {
+fn below<'a>(value: &'a Value, found: &mut Vec<&'a Value>, visits: &Visits) -> Option<()> {
     let inner: Vec<&Value> = match value {
         Value::Object(map) => map.values().collect(),
         Value::Array(list) => list.iter().collect(),
-        _ => return,
+        _ => return Some(()),
     };
+    visits.add(inner.len())?;
     if inner.is_empty() || found.len() >= FOUND_MAX {
-        return;
+        return Some(());
     }
     found.push(value);
-    for value in inner {
-        below(value, found);
-    }
+    inner
+        .into_iter()
+        .try_for_each(|value| below(value, found, visits))
 }
 
-fn holds(item: &Value, left: &Operand, test: Option<&(Operator, Operand)>) -> Option<bool> {
-    let of = |operand: &'_ Operand| -> Option<Vec<Value>> {
-        Some(match operand {
-            Operand::Path(path) => path.all(item)?.into_iter().cloned().collect(),
-            Operand::Value(value) => vec![value.clone()],
-        })
+fn holds<'a>(
+    item: &'a Value,
+    left: &'a Operand,
+    test: Option<&'a (Operator, Operand)>,
+    visits: &Visits,
+) -> Option<bool> {
+    visits.add(1)?;
+    let of = |operand: &'a Operand| match operand {
+        Operand::Path(path) => path.all(item, visits),
+        Operand::Value(value) => Some(vec![value]),
     };
     let left = of(left)?;
     let Some((operator, right)) = test else {
@@ -312,6 +349,23 @@ fn compare(left: &Value, operator: Operator, right: &Value) -> Option<bool> {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn length_and_evaluation_are_limited() {
+        assert!(Path::parse(&".a".repeat(MAX_BYTES / 2)).is_ok());
+        let error = Path::parse(&".a".repeat(MAX_BYTES / 2 + 1)).expect_err("too long");
+        assert!(error.contains("limit of 2048 bytes"), "{error}");
+        let list = |count| json!([vec![1; count]]);
+        let find =
+            |path: &str, object: &Value| Path::parse(path).expect(path).find(object).cloned();
+        assert_eq!(find("[0][*]", &list(MAX_VISITS - 3)), Some(json!(1)));
+        assert_eq!(find("[0][*]", &list(MAX_VISITS)), None);
+        // Every `..` visits the whole list again.
+        let visits = Visits::default();
+        let path = Path::parse(&"..".repeat(MAX_BYTES / 2)).expect("a path");
+        assert_eq!(path.all(&list(100_000), &visits), None);
+        assert!(visits.0.get() <= 2 * MAX_VISITS);
+    }
 
     #[test]
     fn paths_find_what_definitions_name() {
@@ -356,6 +410,6 @@ mod tests {
             deep = json!([deep, deep, deep, deep]);
         }
         let path = Path::parse(&"..".repeat(20)).unwrap();
-        assert!(path.all(&deep).unwrap().len() < 2 * FOUND_MAX);
+        assert_eq!(path.find(&deep), None);
     }
 }

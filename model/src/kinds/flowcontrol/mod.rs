@@ -3,6 +3,8 @@
 pub(super) mod flowschema;
 pub(super) mod prioritylevelconfiguration;
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use crate::flowcontrol;
@@ -39,10 +41,11 @@ fn check_fixed(kind: &Kind, object: &Value, errors: &mut Errors) {
 
 fn check_conditions(object: &Value, errors: &mut Errors) {
     let conditions = items(&object["status"]["conditions"]);
+    let mut seen = BTreeSet::new();
     for (index, condition) in conditions.iter().enumerate() {
         let path = format!("status.conditions[{index}].type");
         let own = text(condition, "type");
-        if conditions[..index].iter().any(|it| text(it, "type") == own) {
+        if !seen.insert(own) {
             errors.push(FieldError::duplicate(path, own));
         } else if own.is_empty() {
             errors.push(FieldError::required(path, "must not be empty"));

@@ -22,7 +22,10 @@ const HARDWARE_ADDRESS_MAX_BYTES: usize = 128;
 const IDENTITY: [&str; 4] = ["driver", "pool", "device", "shareID"];
 
 fn has(allocation: &Value, device: &Value) -> bool {
-    let mut results = items(&allocation["devices"]["results"]).iter();
+    // A longer list is an error of its own.
+    let mut results = items(&allocation["devices"]["results"])
+        .iter()
+        .take(RESULTS_MAX);
     results.any(|result| {
         IDENTITY
             .iter()

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::place::{Place, unique};
 use crate::kinds::Errors;
 use crate::status::FieldError;
-use crate::validate::{items, name};
+use crate::validate::{index_by, items, name};
 
 /// Of the specification at `path`.
 pub fn check(value: &Value, path: &str, errors: &mut Errors) {
@@ -29,6 +29,7 @@ pub fn check(value: &Value, path: &str, errors: &mut Errors) {
             errors,
         );
     }
+    let names = index_by(&value["resourceClaims"], "name");
     for list in ["initContainers", "containers"] {
         for (index, container) in items(&value[list]).iter().enumerate() {
             let Some(value) = container["resources"].get("claims") else {
@@ -40,7 +41,7 @@ pub fn check(value: &Value, path: &str, errors: &mut Errors) {
             for used in uses {
                 used.at("request").name_if_given(name::label, errors);
                 let name = &used.value["name"];
-                if !claims.iter().any(|claim| claim.value["name"] == *name) {
+                if !names.contains_key(name.as_str().unwrap_or_default()) {
                     errors.push(FieldError {
                         detail: "must be one of the names in pod.spec.resourceClaims".to_owned(),
                         ..FieldError::not_found(used.path, name.clone())

@@ -163,11 +163,16 @@ pub(super) fn reference(name: &Place<'_>, spec: &Value, errors: &mut Errors) {
     let is_meant = |request: &Value| match name.text().split_once('/') {
         None => request["name"] == name.text(),
         Some((outer, inner)) => {
-            let mut alternatives = items(&request["firstAvailable"]).iter();
+            let mut alternatives = items(&request["firstAvailable"]).iter().take(LIST_MAX);
             request["name"] == outer && alternatives.any(|it| it["name"] == inner)
         }
     };
-    if !items(&spec["devices"]["requests"]).iter().any(is_meant) {
+    // A longer list is an error of its own.
+    if !items(&spec["devices"]["requests"])
+        .iter()
+        .take(LIST_MAX)
+        .any(is_meant)
+    {
         errors.push(
             name.invalid("must be the name of a request in the claim, or REQUEST/SUBREQUEST"),
         );

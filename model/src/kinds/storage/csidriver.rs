@@ -1,5 +1,7 @@
 //! CSIDriver: what a storage driver wants of those who mount its volumes.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use crate::defaults::{child, default};
@@ -68,14 +70,13 @@ impl Rules for CsiDriver {
             let path = "spec.fsGroupPolicy";
             errors.push(FieldError::not_supported(path, policy, &GROUP_POLICIES));
         }
-        let mut audiences = Vec::new();
+        let mut audiences = BTreeSet::new();
         for (index, request) in items(&spec["tokenRequests"]).iter().enumerate() {
             let path = format!("spec.tokenRequests[{index}]");
             let audience = text(request, "audience");
-            if audiences.contains(&audience) {
+            if !audiences.insert(audience) {
                 errors.push(FieldError::duplicate(format!("{path}.audience"), audience));
             }
-            audiences.push(audience);
             if let Some(seconds) = request["expirationSeconds"].as_i64()
                 && seconds < TOKEN_MIN_SECONDS
             {

@@ -1,5 +1,7 @@
 //! CSINode: the storage drivers of a node, by the node's own word.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use crate::kinds::row::{Row, grouped};
@@ -8,7 +10,7 @@ use crate::meta;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::list;
-use crate::validate::{Form, Forms, items, name, not_negative, text, volume};
+use crate::validate::{Form, Forms, index_by, items, name, not_negative, text, volume};
 
 pub static ROW: Row = Row {
     namespaced: false,
@@ -36,13 +38,11 @@ impl Rules for CsiNode {
 
     fn check(&self, object: &Value, errors: &mut Errors) {
         let drivers = items(&object["spec"]["drivers"]);
+        let mut seen = BTreeSet::new();
         for (index, driver) in drivers.iter().enumerate() {
             let path = format!("spec.drivers[{index}]");
             volume::driver(driver, &path, "name", errors);
-            if drivers[..index]
-                .iter()
-                .any(|it| it["name"] == driver["name"])
-            {
+            if !seen.insert(driver["name"].as_str()) {
                 let name = driver["name"].clone();
                 errors.push(FieldError::duplicate(format!("{path}.name"), name));
             }
@@ -66,13 +66,17 @@ impl Rules for CsiNode {
 
     /// A driver that calls its node otherwise is taken out first. How many volumes it can have may change.
     fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        let known = index_by(&old["spec"]["drivers"], "name");
         for driver in items(&new["spec"]["drivers"]) {
             let differs = |before: &Value| {
                 before["nodeID"] != driver["nodeID"]
                     || items(&before["topologyKeys"]) != items(&driver["topologyKeys"])
             };
-            let mut known = items(&old["spec"]["drivers"]).iter();
-            if known.any(|before| before["name"] == driver["name"] && differs(before)) {
+            if known
+                .get(text(driver, "name"))
+                .copied()
+                .is_some_and(differs)
+            {
                 let detail = "field is immutable";
                 errors.push(FieldError::invalid("spec.drivers", driver.clone(), detail));
             }

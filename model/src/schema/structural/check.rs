@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::{Form, ListType, Structural, join};
-use crate::status::{FieldError, FieldErrorKind};
+use crate::status::{FieldError, FieldErrorKind, MAX_CAUSES};
 use crate::validate::name;
 
 fn found(value: &Value) -> &'static str {
@@ -85,7 +85,8 @@ impl Structural {
         path: &str,
         errors: &mut Vec<FieldError>,
     ) {
-        if value.is_null() && self.nullable {
+        // Further errors would not be listed. If these are ratcheted away below, so would those be that are skipped here.
+        if errors.len() > MAX_CAUSES || value.is_null() && self.nullable {
             return;
         }
         let before = errors.len();
@@ -112,8 +113,9 @@ impl Structural {
             }
             Value::Array(list) => {
                 if let Some(items) = &self.items {
+                    let old_items = self.old_items(old);
                     for (index, item) in list.iter().enumerate() {
-                        let old = self.earlier(item, old);
+                        let old = old_items.get(item);
                         items.check_at(item, old, &format!("{path}[{index}]"), errors);
                     }
                 }

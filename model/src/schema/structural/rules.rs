@@ -6,12 +6,14 @@ use serde_json::{Map, Value};
 
 use super::{Structural, flag, join, shape, text};
 use crate::cel::{Fault, Meter, Program, Shape, Type, Value as Found};
-use crate::status::{FieldError, FieldErrorKind};
+use crate::status::{FieldError, FieldErrorKind, MAX_CAUSES};
 
 /// The most one rule may cost: about a tenth of a second.
 pub(crate) const RULE_COST_MAX: u64 = 1_000_000;
 /// The most all rules together may cost for one object: about a second.
 const OBJECT_COST_MAX: u64 = 10_000_000;
+/// The most steps of real work (see [`Meter`]) that all rules together may take for one object.
+const MAX_OBJECT_STEPS: u64 = 50_000_000;
 /// Longest message that an expression may make.
 const MESSAGE_MAX: usize = 5 * 1024;
 
@@ -115,12 +117,13 @@ struct Judge<'e> {
     warnings: Vec<String>,
     /// What is left to spend.
     budget: u64,
+    steps: u64,
     /// Set when no further rule is looked at.
     ended: bool,
 }
 
 impl Structural {
-    pub(super) fn has_rules(&self) -> bool {
+    pub(crate) fn has_rules(&self) -> bool {
         self.rules.is_some()
             || self.properties.values().any(Structural::has_rules)
             || self
@@ -141,6 +144,7 @@ impl Structural {
             errors,
             warnings: Vec::new(),
             budget: OBJECT_COST_MAX,
+            steps: 0,
             ended: false,
         };
         let same = old.is_some_and(|old| self.is_same(new, old));
@@ -192,8 +196,9 @@ impl Judge<'_> {
                 let Some(items) = schema.items.as_deref() else {
                     return;
                 };
+                let old_items = schema.old_items(before.old);
                 for (index, item) in list.iter().enumerate() {
-                    let before = within(items, item, schema.earlier(item, before.old));
+                    let before = within(items, item, old_items.get(item));
                     self.value(items, item, before, &format!("{path}[{index}]"));
                 }
             }
@@ -219,7 +224,7 @@ impl Judge<'_> {
             return self.invalid(path, schema, why.to_owned());
         };
         for (rule, compiled) in rules.rules.iter().zip(compiled) {
-            if self.ended {
+            if self.ended || self.errors.len() > MAX_CAUSES {
                 return;
             }
             if rule.rule.is_empty() {
@@ -309,8 +314,10 @@ impl Judge<'_> {
         let made = told.message.and_then(|program| {
             let meter = Meter::new(RULE_COST_MAX);
             let made = variables().and_then(|variables| program.evaluate(variables, &meter));
+            // A message that fails to evaluate has had its cost too.
+            let within_budget = self.spend(&meter);
             let text = match made {
-                Ok(Found::Text(text)) if self.spend(&meter) => text.trim().to_owned(),
+                Ok(Found::Text(text)) if within_budget => text.trim().to_owned(),
                 _ => return None,
             };
             let fits = !text.is_empty() && text.len() <= MESSAGE_MAX && !text.contains('\n');
@@ -323,7 +330,9 @@ impl Judge<'_> {
         };
         let error = told.error(new, path, detail);
         if !transition && before.same {
-            self.warnings.push(error.to_string());
+            if self.warnings.len() < MAX_CAUSES {
+                self.warnings.push(error.to_string());
+            }
         } else {
             self.errors.push(error);
         }
@@ -335,6 +344,8 @@ impl Judge<'_> {
             Some(left) => self.budget = left,
             None => self.ended = true,
         }
+        self.steps = self.steps.saturating_add(meter.steps().max(1));
+        self.ended |= self.steps > MAX_OBJECT_STEPS;
         !self.ended
     }
 }
@@ -355,12 +366,14 @@ impl Told<'_> {
             (path, "") => path.to_owned(),
             (path, below) => join(path, below),
         };
-        let mut error = FieldError::invalid(path, value.clone(), detail);
+        let omitted = matches!(value, Value::Object(_) | Value::Array(_));
+        let shown = if omitted { Value::Null } else { value.clone() };
+        let mut error = FieldError::invalid(path, shown, detail);
         error.kind = self.rule.reason;
         if self.rule.reason == FieldErrorKind::Duplicate {
             error.detail.clear();
         }
-        error.value_omitted = matches!(value, Value::Object(_) | Value::Array(_));
+        error.value_omitted = omitted;
         error
     }
 }

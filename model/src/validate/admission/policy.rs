@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::rules::match_resources;
 use super::{Expression, FAILURE_POLICIES, REINVOCATION_POLICIES, conditions};
-use crate::admission::{Known, Wanted};
+use crate::admission::{Known, VariableTypes, Wanted};
 use crate::meta;
 use crate::status::FieldError;
 use crate::validate::{Errors, items, metadata, name, one_of, text};
@@ -27,7 +27,7 @@ const NOTES_MAX: usize = 20;
 const NOTE_MAX: usize = 5 * 1024;
 
 /// What both sorts of policies have. Answers with what their expressions know.
-fn policy(spec: &Value, makes: bool, errors: &mut Errors) -> Known {
+fn policy(spec: &Value, makes: bool, errors: &mut Errors) -> (Known, VariableTypes) {
     one_of(spec, "spec", "failurePolicy", &FAILURE_POLICIES, errors);
     let known = Known {
         params: !spec["paramKind"].is_null(),
@@ -49,7 +49,12 @@ fn policy(spec: &Value, makes: bool, errors: &mut Errors) -> Known {
     }
     let variables = items(&spec["variables"]);
     let path = "spec.matchConditions";
-    conditions(&spec["matchConditions"], known, variables, path, errors);
+    let mut all = VariableTypes::default();
+    for variable in variables {
+        all.add(known, variable);
+    }
+    conditions(&spec["matchConditions"], known, &all, path, errors);
+    let mut earlier = VariableTypes::default();
     let mut names = BTreeSet::new();
     for (index, variable) in variables.iter().enumerate() {
         let path = format!("spec.variables[{index}]");
@@ -66,13 +71,14 @@ fn policy(spec: &Value, makes: bool, errors: &mut Errors) -> Known {
         // Each knows those before it.
         let expression = Expression {
             known,
-            variables: &variables[..index],
+            variables: &earlier,
             wanted: Wanted::Anything,
         };
         let missing = "expression is not specified";
         expression.check(variable, "expression", &path, missing, errors);
+        earlier.add(known, variable);
     }
-    known
+    (known, all)
 }
 
 fn is_identifier(text: &str) -> bool {
@@ -120,7 +126,7 @@ fn param_kind(kind: &Value, errors: &mut Errors) {
 
 pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
     let spec = &object["spec"];
-    let known = policy(spec, false, errors);
+    let (known, variables) = policy(spec, false, errors);
     let (validations, notes) = (
         items(&spec["validations"]),
         items(&spec["auditAnnotations"]),
@@ -131,10 +137,9 @@ pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
             errors.push(FieldError::required(field, why));
         }
     }
-    let variables = items(&spec["variables"]);
     let expression = |known, wanted| Expression {
         known,
-        variables,
+        variables: &variables,
         wanted,
     };
     for (index, validation) in validations.iter().enumerate() {
@@ -199,7 +204,7 @@ pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
 
 pub(crate) fn mutating_policy(object: &Value, errors: &mut Errors) {
     let spec = &object["spec"];
-    let known = policy(spec, true, errors);
+    let (known, variables) = policy(spec, true, errors);
     only_changes(&spec["matchConstraints"], "spec.matchConstraints", errors);
     let mutations = items(&spec["mutations"]);
     if mutations.is_empty() {
@@ -221,7 +226,7 @@ pub(crate) fn mutating_policy(object: &Value, errors: &mut Errors) {
         } else {
             let expression = Expression {
                 known,
-                variables: items(&spec["variables"]),
+                variables: &variables,
                 wanted,
             };
             let path = format!("{path}.{field}");

@@ -1,5 +1,7 @@
 //! What a version has beside its schema: columns, scale and selectable fields.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use crate::schema::{Form, Structural, field_path};
@@ -97,7 +99,7 @@ pub fn selectable(fields: &Value, schema: &Value, path: &str, errors: &mut Error
         return;
     }
     let schema = Structural::read(schema);
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = BTreeSet::new();
     for (index, field) in fields.iter().enumerate() {
         let (given, path) = (text(field, "jsonPath"), format!("{path}[{index}].jsonPath"));
         if given.is_empty() {
@@ -124,10 +126,8 @@ pub fn selectable(fields: &Value, schema: &Value, path: &str, errors: &mut Error
                        are allowed.";
             errors.push(FieldError::invalid(path.clone(), given, why));
         }
-        if seen.contains(&given) {
+        if !seen.insert(given) {
             errors.push(FieldError::duplicate(path, given));
-        } else {
-            seen.push(given);
         }
     }
     if seen.len() > SELECTABLE_MAX {

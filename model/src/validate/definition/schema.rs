@@ -1,5 +1,7 @@
 //! Schemas: what a definition may say of its objects.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value};
 
 use super::{defaults, rules, structure};
@@ -274,23 +276,32 @@ fn list_map(keys: &[Value], within: &Value, path: &str, errors: &mut Errors) {
         let why = "must be object if parent array's x-kubernetes-list-type is map";
         return errors.push(FieldError::invalid(at("items.type"), kind, why));
     }
-    for (index, key) in keys.iter().enumerate() {
+    let required: BTreeSet<_> = items(&within["required"])
+        .iter()
+        .map(Value::as_str)
+        .collect();
+    let (mut seen, mut reported) = (BTreeSet::new(), BTreeSet::new());
+    for key in keys {
         let name = key.as_str().unwrap_or("");
         let property = &within["properties"][name];
         let at = |field: &str| format!("{path}.items.properties[{name}].{field}");
-        let invalid = |why: &str| FieldError::invalid(keys_path.clone(), keys.to_vec(), why);
-        if keys[..index].contains(key) {
-            errors.push(invalid("must not contain duplicate entries"));
+        // Each of these errors holds a copy of all keys, so it is reported once.
+        let mut invalid = |why: &'static str| {
+            let is_new = reported.insert(why);
+            is_new.then(|| FieldError::invalid(keys_path.clone(), keys.to_vec(), why))
+        };
+        if !seen.insert(name) {
+            errors.extend(invalid("must not contain duplicate entries"));
         }
         if property.is_null() {
-            errors.push(invalid("entries must all be names of item properties"));
+            errors.extend(invalid("entries must all be names of item properties"));
             continue;
         }
         if matches!(text(property, "type"), "array" | "object") {
             let why = "must be a scalar type if parent array's x-kubernetes-list-type is map";
             errors.push(FieldError::invalid(at("type"), kind, why));
         }
-        if !items(&within["required"]).contains(key) && property["default"].is_null() {
+        if !required.contains(&key.as_str()) && property["default"].is_null() {
             let why = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property";
             errors.push(FieldError::required(at("default"), why));
         }

@@ -187,7 +187,7 @@ fn zone_aware(setting: &ZoneAwareLbSetting, path: &str, report: &mut Report) {
 
 /// No two of these localities may have places in common.
 fn places_apart(places: &[&str], path: &str, report: &mut Report) {
-    let mut seen: Vec<Vec<&str>> = Vec::new();
+    let (mut seen, mut prefixes) = (BTreeSet::new(), BTreeSet::new());
     for place in places {
         let stars = place.matches('*').count();
         if stars > 1 || stars == 1 && !place.ends_with('*') {
@@ -203,14 +203,13 @@ fn places_apart(places: &[&str], path: &str, report: &mut Report) {
             return report.invalid(path, *place, detail);
         }
         let own: Vec<&str> = parts.into_iter().take_while(|part| *part != "*").collect();
-        if seen.iter().any(|other| {
-            let shared = own.len().min(other.len());
-            own[..shared] == other[..shared]
-        }) {
+        let own_prefixes: Vec<Vec<&str>> = (0..=own.len()).map(|end| own[..end].to_vec()).collect();
+        if prefixes.contains(&own) || own_prefixes.iter().any(|it| seen.contains(it)) {
             let detail = format!("locality {place} overlap with previous specified ones");
             return report.invalid(path, *place, detail);
         }
-        seen.push(own);
+        prefixes.extend(own_prefixes);
+        seen.insert(own);
     }
 }
 

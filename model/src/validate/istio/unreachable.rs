@@ -1,10 +1,13 @@
 //! Routes that no request can reach, since those before them take all: warnings.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use serde_json::Value;
 
 use super::{Report, at};
 use crate::istio::{HttpMatchRequest, VirtualServiceSpec};
+use crate::status::abbreviated;
 
 pub fn check(spec: &VirtualServiceSpec, report: &mut Report) {
     let http: Vec<Rule> = spec
@@ -14,7 +17,7 @@ pub fn check(spec: &VirtualServiceSpec, report: &mut Report) {
         .map(|(index, route)| {
             let named = |name: &str, index: usize| match name {
                 "" => format!("#{index}"),
-                name => format!("{name:?}"),
+                name => format!("{:?}", abbreviated(name)),
             };
             Rule {
                 name: named(&route.name, index),
@@ -66,7 +69,7 @@ fn numbered(routes: impl Iterator<Item = Vec<Value>>) -> Vec<Rule> {
 }
 
 fn rules(field: &str, rules: &[Rule], report: &mut Report) {
-    let mut seen: Vec<(&Value, &str)> = Vec::new();
+    let mut seen: BTreeMap<String, &str> = BTreeMap::new();
     let mut catch_all = false;
     for (index, rule) in rules.iter().enumerate() {
         let path = at("spec", field, index);
@@ -87,8 +90,9 @@ fn rules(field: &str, rules: &[Rule], report: &mut Report) {
         }
         let mut duplicates = 0;
         for (number, (name, matched)) in rule.matches.iter().enumerate() {
-            match seen.iter().find(|(other, _)| *other == matched) {
-                Some((_, first)) => {
+            let matched = matched.to_string();
+            match seen.get(&matched) {
+                Some(first) => {
                     duplicates += 1;
                     let detail = format!(
                         "virtualService rule {} match {name} is not used (duplicate/overlapping match in rule {first})",
@@ -96,7 +100,9 @@ fn rules(field: &str, rules: &[Rule], report: &mut Report) {
                     );
                     report.warn(&at(&path, "match", number), detail);
                 }
-                None => seen.push((matched, &rule.name)),
+                None => {
+                    seen.insert(matched, &rule.name);
+                }
             }
         }
         if duplicates == rule.matches.len() {

@@ -7,6 +7,7 @@ use super::{Report, at, header, http_route, unreachable};
 use crate::istio::{
     Destination, L4MatchAttributes, RouteDestination, TlsMatchAttributes, VirtualServiceSpec,
 };
+use crate::status::abbreviated;
 
 /// All sidecars.
 const MESH: &str = "mesh";
@@ -84,18 +85,35 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
     if !all_valid {
         return;
     }
-    for (index, one) in spec.hosts.iter().enumerate() {
-        for other in &spec.hosts[index + 1..] {
-            if host::overlap(one, other) {
-                let detail = format!("duplicate hosts in virtual service: {one} & {other}");
-                report.invalid(at("spec", "hosts", index), one.as_str(), detail);
-            }
+    // Sorted by their reversed names, the hosts that a wildcard covers follow it, so no other pairs need comparing.
+    let mut sorted: Vec<usize> = (0..spec.hosts.len()).collect();
+    sorted.sort_by_cached_key(|index| {
+        let name = &spec.hosts[*index];
+        let suffix = name.strip_prefix('*').unwrap_or(name);
+        (
+            suffix.bytes().rev().collect::<Vec<u8>>(),
+            !name.starts_with('*'),
+        )
+    });
+    let (mut pairs, mut widest) = (Vec::new(), None);
+    for index in sorted {
+        match widest.filter(|it: &usize| host::overlap(&spec.hosts[*it], &spec.hosts[index])) {
+            Some(other) => pairs.push((index.min(other), index.max(other))),
+            None => widest = Some(index),
         }
+    }
+    pairs.sort_unstable();
+    for (index, other) in pairs {
+        let (one, other) = (&spec.hosts[index], &spec.hosts[other]);
+        let detail = format!("duplicate hosts in virtual service: {one} & {other}");
+        report.invalid(at("spec", "hosts", index), one.as_str(), detail);
     }
 }
 
 /// Claims of tokens are known only where requests enter the mesh.
 fn claims(route: &crate::istio::HttpRoute, path: &str, gateways: &[String], report: &mut Report) {
+    /// Each error repeats the list.
+    const MAX_LISTED_GATEWAYS: usize = 8;
     for (index, matched) in route.r#match.iter().enumerate() {
         for (field, headers) in [
             ("headers", &matched.headers),
@@ -104,7 +122,12 @@ fn claims(route: &crate::istio::HttpRoute, path: &str, gateways: &[String], repo
             for key in headers.keys().filter(|key| header::is_claim(key)) {
                 let detail = format!(
                     "JWT claim based routing (key: {key}) is only supported for gateway, found no gateways: [{}]",
-                    gateways.join(" ")
+                    gateways
+                        .iter()
+                        .take(MAX_LISTED_GATEWAYS)
+                        .map(|it| abbreviated(it))
+                        .collect::<Vec<_>>()
+                        .join(" ")
                 );
                 report.forbidden(
                     format!("{}.{field}[{key}]", at(path, "match", index)),
