@@ -70,4 +70,6 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Dockerfile, Mistake> {
 }
 
 #[cfg(test)]
+mod limit_tests;
+#[cfg(test)]
 mod tests;

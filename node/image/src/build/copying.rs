@@ -48,6 +48,9 @@ pub(crate) struct Chosen {
     pub found: Found,
 }
 
+/// Most paths that a pattern may match. Symbolic links to a parent directory multiply them with every `*/`.
+const MAX_MATCHES: usize = 200_000;
+
 /// What `source` stands for in `from`, which may be a pattern. What is ignored is not there.
 pub(crate) fn choose(source: &str, from: &Root, ignored: &Ignored) -> Result<Vec<Chosen>, String> {
     let mut ways = vec![PathBuf::new()];
@@ -68,6 +71,11 @@ pub(crate) fn choose(source: &str, from: &Root, ignored: &Ignored) -> Result<Vec
                 .iter()
                 .filter(|name| wanted.is_match(&name.to_string_lossy()));
             next.extend(fitting.map(|name| way.join(name)));
+            if next.len() > MAX_MATCHES {
+                return Err(format!(
+                    "{source} matches more than the limit of {MAX_MATCHES} paths; copy their directory instead"
+                ));
+            }
         }
         ways = next;
     }

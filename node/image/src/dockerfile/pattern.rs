@@ -3,6 +3,12 @@
 
 use regex::Regex;
 
+/// Longest pattern: Linux's longest path.
+pub(super) const MAX_PATTERN_BYTES: usize = 4096;
+
+/// Most rules in a `.dockerignore`: each is compiled, and tried on every file of the context.
+pub(super) const MAX_IGNORE_RULES: usize = 10_000;
+
 /// Whether a word of `COPY` or `ADD` stands for several files.
 pub(crate) fn has_wildcards(text: &str) -> bool {
     text.contains(['*', '?', '['])
@@ -10,7 +16,7 @@ pub(crate) fn has_wildcards(text: &str) -> bool {
 
 /// A pattern of one name, without slashes.
 pub(crate) fn name(pattern: &str) -> Result<Regex, String> {
-    compile(&format!("^{}$", expression(pattern, "[^/]")), pattern)
+    compile(&format!("^{}$", expression(pattern, "[^/]")?), pattern)
 }
 
 fn compile(expression: &str, pattern: &str) -> Result<Regex, String> {
@@ -19,7 +25,12 @@ fn compile(expression: &str, pattern: &str) -> Result<Regex, String> {
 }
 
 /// `any` is what `*` and `?` stand for.
-fn expression(pattern: &str, any: &str) -> String {
+fn expression(pattern: &str, any: &str) -> Result<String, String> {
+    if pattern.len() > MAX_PATTERN_BYTES {
+        return Err(format!(
+            "a pattern exceeds the limit of {MAX_PATTERN_BYTES} bytes"
+        ));
+    }
     let mut out = String::new();
     let mut characters = pattern.chars().peekable();
     let literal = |out: &mut String, character: char| {
@@ -70,7 +81,7 @@ fn expression(pattern: &str, any: &str) -> String {
             other => literal(&mut out, other),
         }
     }
-    out
+    Ok(out)
 }
 
 /// `${value#pattern}` and its sisters: without what matches at the beginning, or the end.
@@ -80,44 +91,42 @@ pub(super) fn strip(
     beginning: bool,
     longest: bool,
 ) -> Result<String, String> {
-    let whole = compile(&format!("^(?:{})$", expression(pattern, ".")), pattern)?;
-    let mut cuts: Vec<usize> = value.char_indices().map(|(at, _)| at).collect();
-    cuts.push(value.len());
-    // From the shortest match to the longest.
-    if !beginning {
-        cuts.reverse();
-    }
-    if longest {
-        cuts.reverse();
-    }
-    let found = cuts.into_iter().find(|at| {
-        let (left, right) = value.split_at(*at);
-        whole.is_match(if beginning { left } else { right })
-    });
-    Ok(match (found, beginning) {
-        (Some(at), true) => value[at..].to_owned(),
-        (Some(at), false) => value[..at].to_owned(),
+    let part = expression(pattern, ".")?;
+    // One search instead of one for each possible cut. `(?U)` makes wildcards match as little as they can.
+    let search = match (beginning, longest) {
+        (true, true) => format!("^({part})"),
+        (true, false) => format!("(?U)^({part})"),
+        (false, true) => format!("({part})$"),
+        (false, false) => format!("^.*({part})$"),
+    };
+    let found = compile(&search, pattern)?.captures(value);
+    Ok(match (found.and_then(|it| it.get(1)), beginning) {
+        (Some(found), true) => value[found.end()..].to_owned(),
+        (Some(found), false) => value[..found.start()].to_owned(),
         (None, _) => value.to_owned(),
     })
 }
 
-/// `${value/pattern/other}`, and with two slashes for every match.
+/// `${value/pattern/other}`, and with two slashes for every match. `reserve` can reject each insertion by its size.
 pub(super) fn replace(
     value: &str,
     pattern: &str,
     other: &str,
     all: bool,
+    mut reserve: impl FnMut(usize) -> Result<(), String>,
 ) -> Result<String, String> {
     if pattern.is_empty() {
         return Ok(value.to_owned());
     }
-    let part = compile(&expression(pattern, "."), pattern)?;
-    let other = regex::NoExpand(other);
-    Ok(match all {
-        true => part.replace_all(value, other),
-        false => part.replacen(value, 1, other),
+    let part = compile(&expression(pattern, ".")?, pattern)?;
+    let (mut replaced, mut copied) = (String::new(), 0);
+    for found in part.find_iter(value).take(if all { usize::MAX } else { 1 }) {
+        reserve(other.len())?;
+        replaced.push_str(&value[copied..found.start()]);
+        replaced.push_str(other);
+        copied = found.end();
     }
-    .into_owned())
+    Ok(replaced + &value[copied..])
 }
 
 /// What a `.dockerignore` leaves out of the context.
@@ -148,10 +157,14 @@ impl Ignored {
             if parts.is_empty() {
                 continue;
             }
+            if rules.len() == MAX_IGNORE_RULES {
+                let message = format!("the rules exceed the limit of {MAX_IGNORE_RULES}");
+                return Err(super::Mistake::new(index + 1, message));
+            }
             let pattern = parts.join("/");
             // What a directory is, all below it is, too.
-            let whole = format!("^{}(?:/.*)?$", expression(&pattern, "[^/]"));
-            let rule = compile(&whole, &pattern)
+            let rule = expression(&pattern, "[^/]")
+                .and_then(|it| compile(&format!("^{it}(?:/.*)?$"), &pattern))
                 .map_err(|message| super::Mistake::new(index + 1, message))?;
             rules.push((back, rule));
         }

@@ -5,6 +5,10 @@ use super::pattern;
 /// Values within values (`${a:-${b:-c}}`) deeper than anybody writes; each costs stack.
 const DEPTH_MAX: usize = 50;
 
+/// Most bytes that variables may add to one word or heredoc: Linux's limit on one environment variable or argument.
+/// Each `ENV a=$a$a` doubles a value otherwise.
+pub(super) const MAX_EXPANDED_BYTES: usize = 128 * 1024;
+
 /// Parts a text at its spaces; quotes and escapes stay as they are written.
 pub(crate) fn split(text: &str, escape: char) -> Vec<String> {
     let mut words = Vec::new();
@@ -72,6 +76,7 @@ struct Reader<'a> {
     escape: char,
     value: &'a dyn Fn(&str) -> Option<String>,
     depth: usize,
+    expanded_bytes: usize,
 }
 
 impl<'a> Reader<'a> {
@@ -86,6 +91,7 @@ impl<'a> Reader<'a> {
             escape,
             value,
             depth: 0,
+            expanded_bytes: 0,
         }
     }
 
@@ -162,13 +168,29 @@ impl<'a> Reader<'a> {
         self.characters[begin..self.at].iter().collect()
     }
 
+    fn lookup(&mut self, name: &str) -> Result<Option<String>, String> {
+        let value = (self.value)(name);
+        self.count_expansion(value.as_ref().map_or(0, String::len))?;
+        Ok(value)
+    }
+
+    fn count_expansion(&mut self, bytes: usize) -> Result<(), String> {
+        self.expanded_bytes = self.expanded_bytes.saturating_add(bytes);
+        if self.expanded_bytes > MAX_EXPANDED_BYTES {
+            return Err(format!(
+                "variables expand to more than the limit of {MAX_EXPANDED_BYTES} bytes"
+            ));
+        }
+        Ok(())
+    }
+
     /// After the `$`.
     fn variable(&mut self) -> Result<String, String> {
         if self.peek() != Some('{') {
             let name = self.name();
             return Ok(match name.is_empty() {
                 true => "$".to_owned(),
-                false => (self.value)(&name).unwrap_or_default(),
+                false => self.lookup(&name)?.unwrap_or_default(),
             });
         }
         self.at += 1;
@@ -176,7 +198,7 @@ impl<'a> Reader<'a> {
         if name.is_empty() {
             return Err("${ is followed by a variable's name and }".to_owned());
         }
-        let value = (self.value)(&name);
+        let value = self.lookup(&name)?;
         let colon = self.peek() == Some(':');
         if colon {
             self.at += 1;
@@ -215,7 +237,7 @@ impl<'a> Reader<'a> {
                     self.at += 1;
                 }
                 let (old, new) = self.replacement()?;
-                pattern::replace(&value, &old, &new, all)
+                pattern::replace(&value, &old, &new, all, |bytes| self.count_expansion(bytes))
             }
             _ => Err(format!(
                 "${{{name}…}}: known are ${{{name}}}, ${{{name}:-value}}, ${{{name}:+value}} and ${{{name}:?message}}"

@@ -1,0 +1,88 @@
+//! Tests of the limits on Dockerfiles and `.dockerignore` files.
+
+use std::time::Duration;
+
+use super::pattern::{self, Ignored, MAX_IGNORE_RULES, MAX_PATTERN_BYTES};
+use super::words::{self, MAX_EXPANDED_BYTES};
+
+/// Runs `work`, and fails if it takes more CPU time than linear work on these inputs ever needs.
+fn capped<T>(work: impl FnOnce() -> T) -> T {
+    let now = || {
+        let mut time = libc::timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        };
+        // SAFETY: `time` is valid for writing.
+        unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
+        Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+    };
+    let start = now();
+    let result = work();
+    assert!(
+        now() - start < Duration::from_secs(5),
+        "took {:?}",
+        now() - start
+    );
+    result
+}
+
+fn expand(word: &str, value: &str) -> Result<String, String> {
+    capped(|| words::expand(word, '\\', &|_| Some(value.to_owned())))
+}
+
+#[test]
+fn variables_expand_up_to_the_limit() {
+    let half = "a".repeat(MAX_EXPANDED_BYTES / 2);
+    assert_eq!(
+        expand("$a${a}", &half).map(|it| it.len()),
+        Ok(MAX_EXPANDED_BYTES)
+    );
+    for word in ["$a$a", "${a//a/$a}", "${a:+$a}"] {
+        let error = expand(word, &format!("{half}a")).expect_err(word);
+        assert!(error.contains("limit of 131072 bytes"), "{error}");
+    }
+    assert!(expand("${a//a/bbbb}", &half).is_err());
+    let heredoc = words::expand_text("$a $a $a", '\\', &|_| Some(half.clone()));
+    assert!(heredoc.is_err());
+}
+
+#[test]
+fn stripping_a_pattern_takes_linear_time() {
+    let value = "a".repeat(MAX_EXPANDED_BYTES);
+    for word in ["${a#*b*}", "${a##*b*}", "${a%*b*}", "${a%%*b*}"] {
+        assert_eq!(expand(word, &value).as_ref(), Ok(&value));
+    }
+    for (word, rest) in [
+        ("${a#*.}", "b.c"),
+        ("${a##*.}", "c"),
+        ("${a%.*}", "a.b"),
+        ("${a%%.*}", "a"),
+    ] {
+        assert_eq!(expand(word, "a.b.c").as_deref(), Ok(rest));
+    }
+}
+
+#[test]
+fn patterns_and_ignore_rules_are_limited() {
+    assert!(capped(|| pattern::name(&"[".repeat(MAX_PATTERN_BYTES))).is_ok());
+    let error = pattern::name(&"[".repeat(MAX_PATTERN_BYTES + 1)).expect_err("too long");
+    assert!(error.contains("limit of 4096 bytes"), "{error}");
+    let rules = |count| capped(|| Ignored::parse("a\n".repeat(count).as_bytes()));
+    assert!(rules(MAX_IGNORE_RULES).is_ok());
+    let error = rules(1_000_000).expect_err("too many rules");
+    assert_eq!(error.line, MAX_IGNORE_RULES + 1);
+}
+
+#[test]
+fn the_largest_dockerfile_parses_in_linear_time() {
+    const MAX_BYTES: usize = 4 * 1024 * 1024;
+    let mut text = format!(
+        "FROM scratch\nRUN {}",
+        "argument \\\n".repeat(MAX_BYTES / 12)
+    );
+    text.push_str(&"x".repeat(MAX_BYTES - text.len()));
+    assert!(capped(|| super::parse(text.as_bytes())).is_ok());
+    text.push('x');
+    let error = super::parse(text.as_bytes()).expect_err("too large");
+    assert!(error.message.contains("at most 4194304"), "{error:?}");
+}
