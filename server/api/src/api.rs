@@ -18,6 +18,7 @@ use crate::definitions::Definitions;
 use crate::identity::Identity;
 use crate::issuers::Issuers;
 use crate::metrics::Metrics;
+use crate::offload::{Executor, Offload};
 use crate::respond::Body;
 use crate::store::Store;
 use crate::token::TokenKey;
@@ -55,6 +56,7 @@ pub struct Api {
     pub(crate) turns: Turns,
     pub(crate) usage: Usage,
     audit: OnceLock<Arc<Audit>>,
+    pub(crate) offload: OnceLock<Offload>,
     /// Set when the server stops: open watches end.
     pub(crate) closing: CancellationToken,
 }
@@ -88,6 +90,7 @@ impl Api {
             token_key,
             usage: Usage::default(),
             audit: OnceLock::new(),
+            offload: OnceLock::new(),
             closing: CancellationToken::new(),
             config,
         }))
@@ -96,6 +99,11 @@ impl Api {
     /// Notes requests from now on; to be said once.
     pub fn audit_by(&self, audit: Arc<Audit>) {
         self.audit.set(audit).ok();
+    }
+
+    /// Runs expensive requests on `executor` from now on, instead of on the runtime. Only the first call counts.
+    pub fn offload_to(&self, executor: Arc<dyn Executor>) {
+        self.offload.set(Offload::new(executor)).ok();
     }
 
     pub(crate) fn audit(&self) -> Option<&Arc<Audit>> {

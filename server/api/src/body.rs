@@ -4,7 +4,9 @@ use bytes::Bytes;
 use http::{HeaderMap, header};
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
-use trireme_model::{Value, protobuf, schema};
+use trireme_model::{Value, complexity, protobuf, schema};
+
+use crate::offload;
 
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const ACCEPTED: &[&str] = &["application/json", "application/yaml", PROTOBUF];
@@ -17,6 +19,22 @@ pub(crate) struct Decoded {
     pub object: Value,
     /// What is wrong with the text itself under strict validation, such as a key given twice.
     pub duplicates: Vec<String>,
+}
+
+impl Decoded {
+    fn new(object: Value, duplicates: Vec<String>) -> Result<Decoded, Status> {
+        complexity::check(&object)?;
+        Ok(Decoded { object, duplicates })
+    }
+}
+
+/// Leaves the runtime before decoding a body that is large, or that may have YAML aliases, which can make it large.
+pub(crate) async fn offload_if_expensive(body: &[u8]) {
+    let may_have_aliases =
+        || !protobuf::is_envelope(body) && body.contains(&b'*') && body.contains(&b'&');
+    if body.len() >= offload::MIN_BYTES || may_have_aliases() {
+        offload::leave_runtime().await;
+    }
 }
 
 /// The media type without its parameters, in lower case; JSON where there is none.
@@ -62,18 +80,15 @@ pub(crate) fn decode(headers: &HeaderMap, body: &Bytes) -> Result<Decoded, Statu
 
 pub(crate) fn decode_json(body: &[u8]) -> Result<Decoded, Status> {
     let (object, duplicates) = schema::parse_json(body)?;
-    Ok(Decoded { object, duplicates })
+    Decoded::new(object, duplicates)
 }
 
 pub(crate) fn decode_yaml(body: &[u8]) -> Result<Decoded, Status> {
     let (object, duplicates) = schema::parse_yaml(body)?;
-    Ok(Decoded { object, duplicates })
+    Decoded::new(object, duplicates)
 }
 
 fn decode_protobuf(body: &[u8]) -> Result<Decoded, Status> {
     let object = protobuf::decode(body).map_err(Status::bad_request)?;
-    Ok(Decoded {
-        object,
-        duplicates: Vec::new(),
-    })
+    Decoded::new(object, Vec::new())
 }

@@ -142,6 +142,10 @@ async fn dispatch(
         identity: &identity,
     };
     let path = request.uri().path().to_owned();
+    if api.audit().is_some() {
+        // The audit log records the body of a denied request too.
+        body::offload_if_expensive(request.body()).await;
+    }
     label.entry = audit::begin(api, asker.as_ref(), &identity, &request);
     if let Some(remote) = api.aggregation.behind(&path) {
         label.verb = "connect";
@@ -467,6 +471,9 @@ impl Exchange<'_> {
             false => negotiate(self.headers()),
         }?;
         let body = self.request.body();
+        self.caller
+            .begin_write("create", &self.target, body)
+            .await?;
         let decoded = body::decode_of(&self.target.kind, self.headers(), body)?;
         let options = self.write_options("CreateOptions")?;
         let binds = self.target.kind == *kinds::BINDING && self.target.name.is_empty();
@@ -516,6 +523,9 @@ impl Exchange<'_> {
         self.require_verb("update")?;
         let accepted = negotiate(self.headers())?;
         let body = self.request.body();
+        self.caller
+            .begin_write("update", &self.target, body)
+            .await?;
         let decoded = body::decode_of(&self.target.kind, self.headers(), body)?;
         let request = UpdateRequest {
             target: self.target.clone(),
@@ -535,6 +545,9 @@ impl Exchange<'_> {
     async fn patch(self) -> Result<Response<Body>, Status> {
         self.require_verb("patch")?;
         let accepted = negotiate(self.headers())?;
+        self.caller
+            .begin_write("patch", &self.target, self.request.body())
+            .await?;
         let options = self.write_options("PatchOptions")?;
         let target = self.target.clone();
         let media_type = body::media_type(self.headers());
@@ -617,6 +630,9 @@ impl Exchange<'_> {
     async fn delete(self) -> Result<Response<Body>, Status> {
         self.require_verb("delete")?;
         let accepted = negotiate(self.headers())?;
+        self.caller
+            .begin_write("delete", &self.target, self.request.body())
+            .await?;
         let options = self.delete_options()?;
         let outcome = verb::delete::delete(&self.caller, &self.target, &options).await?;
         // What goes gracefully is shown as it is now; what is gone is confirmed.
@@ -637,8 +653,12 @@ impl Exchange<'_> {
     async fn delete_collection(self) -> Result<Response<Body>, Status> {
         self.require_verb("deletecollection")?;
         let accepted = negotiate(self.headers())?;
-        let options = self.delete_options()?;
         let selection = self.selection()?;
+        self.caller
+            .authorize("deletecollection", &self.target, Some(&selection))
+            .await?;
+        body::offload_if_expensive(self.request.body()).await;
+        let options = self.delete_options()?;
         let listing = verb::delete_collection::delete_collection(
             &self.caller,
             &self.target,

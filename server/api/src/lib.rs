@@ -14,7 +14,8 @@
 //!   precondition (the revision read); what was decided on a stale read becomes a conflict and is decided again.
 //! - A write that waits for an answer from outside holds nothing but its own object, and asks once for a decision.
 //! - Reads are linearizable unless the caller asked otherwise; so are refusals and writes that change nothing.
-//! - No request path blocks a thread or spawns one: the crate runs unchanged in the simulator.
+//! - No request path blocks a thread, and expensive requests leave the runtime only through an [`Executor`]: without
+//!   one, the crate runs unchanged in the simulator.
 //!
 //! Deliberately absent: decisions (controllers, scheduling), the terminal protocols of exec and port-forward
 //! (they are spliced to the node), certificates, and membership, whose gRPC service the server passes in.
@@ -39,6 +40,7 @@ mod identity;
 mod impersonate;
 mod issuers;
 mod metrics;
+mod offload;
 mod params;
 mod pretty;
 mod proxy;
@@ -67,5 +69,6 @@ pub use authenticate::MeshToken;
 pub use config::{ApiConfig, Limits};
 pub use grpc::{GrpcServices, Permission};
 pub use identity::{Identity, MASTERS, NODES};
+pub use offload::{BlockingPool, Executor};
 pub use respond::{Body, BodyError};
 pub use serve::{Listener, Port, serve};

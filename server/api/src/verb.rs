@@ -16,7 +16,7 @@ use std::sync::Arc;
 use trireme_model::kinds::Kind;
 use trireme_model::selector::{FieldSelector, LabelSelector};
 use trireme_model::status::Status;
-use trireme_model::{Value, meta};
+use trireme_model::{Value, complexity, meta};
 
 use crate::api::Api;
 use crate::authorize::Attributes;
@@ -24,6 +24,7 @@ use crate::document::Document;
 use crate::identity::Identity;
 use crate::route::Target;
 use crate::store::Freshness;
+use crate::{body, offload};
 
 /// On whose behalf a verb runs.
 #[derive(Clone, Copy)]
@@ -33,6 +34,23 @@ pub(crate) struct Caller<'a> {
 }
 
 impl Caller<'_> {
+    /// To be called before the body of a write is decoded: only an authorized caller may cause that work, and if it can
+    /// be expensive, it does not run on the runtime.
+    pub async fn begin_write(
+        &self,
+        verb: &str,
+        target: &Target,
+        body: &[u8],
+    ) -> Result<(), Status> {
+        self.authorize(verb, target, None).await?;
+        body::offload_if_expensive(body).await;
+        // Controllers write status often, and only expressions that were validated before.
+        if !self.identity.is_own() && complexity::has_expressions(&target.kind) {
+            offload::leave_runtime().await;
+        }
+        Ok(())
+    }
+
     /// Asks the authorizer; the selection matters for node agents' lists.
     pub async fn authorize(
         &self,

@@ -5,13 +5,13 @@ use trireme_model::kinds::{
     API_SERVICE, CUSTOM_RESOURCE_DEFINITION, MUTATING_WEBHOOK_CONFIGURATION, ROLE,
 };
 use trireme_model::status::Status;
-use trireme_model::{Value, meta};
+use trireme_model::{Value, complexity, meta};
 use trireme_state::{Compare, Operation, Revision, Txn};
 
 use super::attempts::Attempts;
 use crate::admission::{Decisions, Halt, Remarks, Write};
-use crate::conversion;
 use crate::store::Stored;
+use crate::{conversion, offload};
 
 /// What to do with an object, decided on its current state.
 pub(crate) enum Proposal {
@@ -52,6 +52,7 @@ pub(crate) async fn change(
         let decided = match store.read(&key)? {
             None => Err(Status::not_found(&write.target.kind, &write.target.name).into()),
             Some(stored) => {
+                offload::if_large(stored.raw.len()).await;
                 let current = match seen.take() {
                     Some((revision, value)) if revision == stored.mod_revision => value,
                     _ if converts => {
@@ -65,7 +66,12 @@ pub(crate) async fn change(
                     }
                     _ => stored.value()?,
                 };
-                let decided = decide(&attempts.decisions, &current);
+                let decided = decide(&attempts.decisions, &current).and_then(|decided| {
+                    if let (Proposal::Put { object, .. }, _) = &decided {
+                        complexity::check_stored_depth(object, Some(&current))?;
+                    }
+                    Ok(decided)
+                });
                 if converts {
                     seen = Some((stored.mod_revision, current));
                 }

@@ -4,7 +4,7 @@ use rand::Rng;
 use serde_json::json;
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
-use trireme_model::{Value, meta, schema};
+use trireme_model::{Value, complexity, meta, schema};
 use trireme_state::Txn;
 
 use super::attempts::Attempts;
@@ -159,6 +159,7 @@ fn admit(
 ) -> Result<(Value, Txn, Remarks), Halt> {
     let mut review = Review::new(write, None, object);
     review.admit(decisions, track == Track::Update)?;
+    complexity::check_stored_depth(review.object(), None)?;
     Ok(review.into_parts())
 }
 

@@ -1,7 +1,7 @@
 //! Change one object by a patch, or by server-side apply.
 
 use trireme_model::status::Status;
-use trireme_model::{Value, apply, defaults, meta, patch, schema, strategy};
+use trireme_model::{Value, apply, complexity, defaults, meta, patch, schema, strategy};
 
 use super::attempts::pause;
 use super::change::change;
@@ -9,6 +9,7 @@ use super::create::{Track, check_type, check_type_of, create_checked, not_an_obj
 use super::update::{Edit, SCALE_DEFINITION, check_scale, outcome, scale_outcome};
 use super::{Caller, Outcome};
 
+use crate::offload;
 use crate::params::WriteOptions;
 use crate::route::Target;
 use crate::store::Freshness;
@@ -49,6 +50,11 @@ pub(crate) async fn patch(caller: &Caller<'_>, request: PatchRequest) -> Result<
     caller.authorize("patch", &target, None).await?;
     if patch_type == PatchType::Strategic && target.kind.is_defined() {
         return Err(Status::unsupported_media_type(DEFINED_PATCH_TYPES));
+    }
+    // A few `copy` operations can make a small object large.
+    let operations = patch.as_array().map(Vec::as_slice).unwrap_or_default();
+    if operations.iter().any(|operation| operation["op"] == "copy") {
+        offload::leave_runtime().await;
     }
     let edit = Edit::new(caller, &target, &options, true);
     let kind = &target.kind;
@@ -93,11 +99,13 @@ fn patched(
     object: &Value,
     by: &Value,
 ) -> Result<Value, Status> {
-    match patch_type {
+    let patched = match patch_type {
         PatchType::Json => patch::json(object, by),
         PatchType::Merge => patch::merge(object, by),
         PatchType::Strategic => patch::strategic(kind, object, by),
-    }
+    }?;
+    complexity::check(&patched)?;
+    Ok(patched)
 }
 
 pub(crate) struct ApplyRequest {

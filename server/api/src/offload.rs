@@ -1,0 +1,195 @@
+//! Moves expensive requests off the async runtime, which also runs Raft, leases and health checks.
+//!
+//! A request starts on the runtime, so a small one pays nothing. Before work whose cost depends on the client's input,
+//! it calls [`leave_runtime`]; from then on each poll of its future runs on an [`Executor`]. A request that waits (for
+//! a commit, a webhook or a seat) holds no thread. Without an executor, as in the simulator, nothing moves.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+
+use futures_util::future::BoxFuture;
+use tokio::sync::{Notify, Semaphore, oneshot};
+
+/// Bodies and stored objects from this size on leave the runtime. Below it a request takes milliseconds whatever its
+/// shape, and ordinary pods, leases and nodes avoid the thread switches.
+pub(crate) const MIN_BYTES: usize = 32 * 1024;
+
+/// Polls that run at once. This bounds their CPU and memory; with two, one slow poll does not hold up all others.
+const MAX_PARALLEL_POLLS: usize = 2;
+
+/// Runs CPU-bound work on another thread, within the context of the caller's tokio runtime.
+pub trait Executor: Send + Sync {
+    fn execute(&self, work: Box<dyn FnOnce() + Send>);
+}
+
+/// Tokio's pool of blocking threads.
+pub struct BlockingPool;
+
+impl Executor for BlockingPool {
+    fn execute(&self, work: Box<dyn FnOnce() + Send>) {
+        // The request awaits the result through a channel.
+        drop(tokio::task::spawn_blocking(work));
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Placement {
+    /// The current poll cannot move: it is not under [`Offload::run`], or has moved already.
+    Fixed,
+    OnRuntime,
+    Leaving,
+}
+
+thread_local! {
+    static PLACEMENT: Cell<Placement> = const { Cell::new(Placement::Fixed) };
+}
+
+/// Restores [`Placement::Fixed`] after a poll, also if it panics.
+struct Polling;
+
+impl Drop for Polling {
+    fn drop(&mut self) {
+        PLACEMENT.set(Placement::Fixed);
+    }
+}
+
+/// Continues the current request on the executor, if there is one.
+pub(crate) async fn leave_runtime() {
+    poll_fn(|context| {
+        if PLACEMENT.get() == Placement::Fixed {
+            return Poll::Ready(());
+        }
+        PLACEMENT.set(Placement::Leaving);
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Calls [`leave_runtime`] before work on [`MIN_BYTES`] or more.
+pub(crate) async fn if_large(bytes: usize) {
+    if bytes >= MIN_BYTES {
+        leave_runtime().await;
+    }
+}
+
+pub(crate) struct Offload {
+    executor: Arc<dyn Executor>,
+    permits: Arc<Semaphore>,
+}
+
+#[derive(Default)]
+struct Wakeup(Notify);
+
+impl Wake for Wakeup {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+impl Offload {
+    pub fn new(executor: Arc<dyn Executor>) -> Offload {
+        Offload {
+            executor,
+            permits: Arc::new(Semaphore::new(MAX_PARALLEL_POLLS)),
+        }
+    }
+
+    /// Runs a request, on the executor from the moment it calls [`leave_runtime`].
+    pub async fn run<T: Send + 'static>(&self, mut request: BoxFuture<'static, T>) -> T {
+        let on_runtime = poll_fn(|context| {
+            let _polling = Polling;
+            PLACEMENT.set(Placement::OnRuntime);
+            match request.as_mut().poll(context) {
+                Poll::Pending if PLACEMENT.get() == Placement::Leaving => Poll::Ready(None),
+                polled => polled.map(Some),
+            }
+        });
+        if let Some(output) = on_runtime.await {
+            return output;
+        }
+        let wakeup = Arc::new(Wakeup::default());
+        loop {
+            let permit = self.permits.clone().acquire_owned().await;
+            let waker = Waker::from(wakeup.clone());
+            let (sender, receiver) = oneshot::channel();
+            self.executor.execute(Box::new(move || {
+                let mut context = Context::from_waker(&waker);
+                let polled = catch_unwind(AssertUnwindSafe(|| request.as_mut().poll(&mut context)));
+                // If the client has gone, this drops the request.
+                drop(sender.send((request, polled)));
+                drop(permit);
+            }));
+            request = match receiver.await {
+                Ok((_, Ok(Poll::Ready(output)))) => return output,
+                Ok((request, Ok(Poll::Pending))) => request,
+                Ok((_, Err(panic))) => resume_unwind(panic),
+                // The executor drops work only while the runtime shuts down, which drops this task too.
+                Err(_) => return std::future::pending().await,
+            };
+            wakeup.0.notified().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_runtime_stays_responsive_while_a_large_request_computes() {
+        let offload = Offload::new(Arc::new(BlockingPool));
+        let (started, has_started) = oneshot::channel();
+        let (finish, may_finish) = std::sync::mpsc::channel();
+        let request = offload.run(Box::pin(async move {
+            if_large(MIN_BYTES).await;
+            // Timers and wakeups keep working on the executor.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            started.send(()).expect("the runtime waits");
+            may_finish.recv_timeout(Duration::from_secs(60))
+        }));
+        let other_task = async {
+            has_started.await.expect("the request starts");
+            finish
+                .send(())
+                .expect("the request still blocks its thread");
+        };
+        assert_eq!(tokio::join!(request, other_task).0, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn a_small_request_and_one_without_an_executor_stay_on_the_runtime() {
+        let offload = Offload::new(Arc::new(BlockingPool));
+        let request = |bytes| async move {
+            if_large(bytes).await;
+            thread::current().id()
+        };
+        let runtime = thread::current().id();
+        assert_eq!(offload.run(Box::pin(request(MIN_BYTES - 1))).await, runtime);
+        assert_ne!(offload.run(Box::pin(request(MIN_BYTES))).await, runtime);
+        assert_eq!(request(MIN_BYTES).await, runtime);
+    }
+
+    #[tokio::test]
+    async fn waiting_requests_hold_no_thread() {
+        const REQUESTS: usize = 4 * MAX_PARALLEL_POLLS;
+        let offload = Offload::new(Arc::new(BlockingPool));
+        let barrier = Arc::new(tokio::sync::Barrier::new(REQUESTS));
+        let requests = (0..REQUESTS).map(|_| {
+            let barrier = barrier.clone();
+            offload.run(Box::pin(async move {
+                leave_runtime().await;
+                barrier.wait().await;
+            }))
+        });
+        let all = futures_util::future::join_all(requests);
+        let finished = tokio::time::timeout(Duration::from_secs(60), all).await;
+        finished.expect("all requests reach the barrier");
+    }
+}
