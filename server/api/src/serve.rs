@@ -245,8 +245,14 @@ impl Port {
                 }
                 let (api, services, identity) = (api.clone(), services.clone(), identity.clone());
                 let (failover, xds) = (failover.clone(), Failover::is_passive_xds(&request));
-                let answer = request_of(api, services, pages.clone(), identity, request);
-                async move { Ok::<_, Infallible>(failover.apply(xds, answer.await)) }
+                let answer = request_of(api.clone(), services, pages.clone(), identity, request);
+                async move {
+                    let response = match api.offload.get() {
+                        Some(offload) => offload.run(answer).await,
+                        None => answer.await,
+                    };
+                    Ok::<_, Infallible>(failover.apply(xds, response))
+                }
             })
         };
         let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);

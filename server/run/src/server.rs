@@ -232,6 +232,7 @@ pub async fn run(
     if let Some(auditing) = &auditing {
         api.audit_by(auditing.audit.clone());
     }
+    api.offload_to(Arc::new(trireme_api::BlockingPool));
     let tls = serving_tls(credentials.server.clone(), guests);
     let api_server = tokio::spawn(trireme_api::serve(
         api_listener,

@@ -111,13 +111,10 @@ impl Remarks {
         for (name, note) in self.notes {
             audit::note(target, &name, &note);
         }
-        let mut told: Vec<String> = Vec::new();
-        for warning in self.warnings {
-            // An attempt that was made twice warned twice.
-            if !told.contains(&warning) {
-                told.push(warning);
-            }
-        }
+        // An attempt that was made twice warned twice.
+        let mut seen = std::collections::BTreeSet::new();
+        let mut told = self.warnings;
+        told.retain(|warning| seen.insert(warning.clone()));
         told
     }
 }

@@ -178,11 +178,21 @@ impl Call {
         Entry::begin(&self.api, &origin, &Asked::of(verb, target))
     }
 
-    /// Notes what was sent.
-    fn sent(&mut self, object: &Value) {
+    /// Authorizes a write, then decodes its JSON and records it for the audit log.
+    async fn decode(
+        &mut self,
+        verb: &str,
+        target: &Target,
+        json: &[u8],
+    ) -> Result<body::Decoded, Status> {
+        let allowed = self.caller().begin_write(verb, target, json).await;
         if let Some(entry) = &mut self.entry {
-            entry.sent(object);
+            // The audit log records the object of a denied call too.
+            body::offload_if_expensive(json).await;
+            let decoded = body::decode_json(json).inspect(|it| entry.sent(&it.object));
+            return allowed.and(decoded);
         }
+        allowed.and_then(|()| body::decode_json(json))
     }
 
     /// A target that names one object.
@@ -259,9 +269,9 @@ impl Call {
 /// What the audit log has in the place of a path.
 const PATH: &str = "/trireme.v1.Resources";
 
-fn object_of(object: Option<v1::Object>) -> Result<body::Decoded, Status> {
-    let object = object.ok_or_else(|| Status::bad_request("object: Required value"))?;
-    body::decode_json(&object.json)
+fn json_of(object: &Option<v1::Object>) -> Result<&[u8], Status> {
+    let json = object.as_ref().map(|object| &object.json[..]);
+    json.ok_or_else(|| Status::bad_request("object: Required value"))
 }
 
 fn message(document: &Document) -> v1::Object {
@@ -332,8 +342,14 @@ async fn create(call: &mut Call, request: v1::CreateRequest) -> Result<v1::Objec
     let target = call
         .target(&request.resource, &request.namespace, &request.name)
         .await?;
-    let decoded = object_of(request.object)?;
-    call.sent(&decoded.object);
+    // As in a REST path, only a subresource is authorized by name.
+    let mut collection = target.clone();
+    if target.part().is_empty() && !target.kind.is_virtual() {
+        collection.name.clear();
+    }
+    let decoded = call
+        .decode("create", &collection, json_of(&request.object)?)
+        .await?;
     let caller = call.caller();
     let binds = target.kind == *BINDING;
     if target.kind.is_virtual() && !binds {
@@ -374,8 +390,9 @@ async fn update(call: &mut Call, request: v1::UpdateRequest) -> Result<v1::Objec
     let target = call
         .object(&request.resource, &request.namespace, &request.name)
         .await?;
-    let decoded = object_of(request.object)?;
-    call.sent(&decoded.object);
+    let decoded = call
+        .decode("update", &target, json_of(&request.object)?)
+        .await?;
     let options = call.options(request.dry_run, request.field_manager, request.validation);
     let request = UpdateRequest {
         target,
@@ -399,8 +416,7 @@ async fn patch(call: &mut Call, request: v1::PatchRequest) -> Result<v1::Object,
             return Err(Status::bad_request("type: Required value"));
         }
     };
-    let decoded = body::decode_json(&request.patch)?;
-    call.sent(&decoded.object);
+    let decoded = call.decode("patch", &target, &request.patch).await?;
     let options = call.options(request.dry_run, request.field_manager, request.validation);
     let request = PatchRequest {
         target,
@@ -422,8 +438,9 @@ async fn apply(call: &mut Call, request: v1::ApplyRequest) -> Result<v1::Object,
             "field_manager: Required value: is required for apply",
         ));
     }
-    let decoded = object_of(request.object)?;
-    call.sent(&decoded.object);
+    let decoded = call
+        .decode("patch", &target, json_of(&request.object)?)
+        .await?;
     let options = WriteOptions {
         force: request.force,
         ..call.options(request.dry_run, request.field_manager, request.validation)
