@@ -1,6 +1,9 @@
 //! Bad input, end to end: by both stock kubectls, and raw over HTTPS where kubectl would not send it or
 //! would not show the answer. Each case gets Kubernetes' own code, reason and field, and changes nothing.
 
+#[path = "e2e_bad_input/limits.rs"]
+mod limits;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -144,11 +147,15 @@ fn bad_input_is_refused_as_kubernetes_does_and_changes_nothing() -> Result<()> {
         }
         let done = raw(&mut table, &rest, &stale);
         table.note(done);
+        let done = limits::rejected(&mut table, &kubectl, &rest);
+        table.note(done);
         let done = certificates(&mut table, &cluster, &rest);
         table.note(done);
         let done = expired(&mut table, &cluster, &rest, &stale);
         table.note(done);
         table.finish()?;
+        limits::readiness_during_expensive_requests(&rest)?;
+        limits::deep_objects_stay_readable(&kubectl, &rest)?;
         unresolvable(&kubectl)
     };
     all().with_context(|| cluster.logs())?;

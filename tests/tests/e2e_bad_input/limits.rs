@@ -1,0 +1,119 @@
+//! Input limits on a real server. `model/tests/limits` tests each limit with caps on CPU time and memory.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow, ensure};
+use e2e::rest::Credential;
+use e2e::{Kubectl, Rest, eventually};
+use serde_json::{Value, json};
+
+use super::{CONFIG_MAPS, PATIENCE, PODS, Table, check, refusal};
+
+const JSON: &str = "application/json";
+const YAML: &str = "application/yaml";
+const JSON_PATCH: &str = "application/json-patch+json";
+const REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
+
+/// Input that would block, exhaust or crash a server is rejected with the name of the limit.
+pub fn rejected(table: &mut Table, kubectl: &Kubectl, admin: &Rest) -> Result<()> {
+    let token = kubectl.ok(&["create", "token", "default"])?;
+    let unprivileged = &admin.with(Credential::Token(token.trim().to_owned()));
+    let deep = format!("spec: {}{}", "[".repeat(40_000), "]".repeat(40_000));
+    let aliases = format!("a: &a {}\nb: [{}]", "x".repeat(10_000), "*a,".repeat(1_000));
+    let nest = |level: usize| json!({"op": "add", "path": "/a".repeat(level + 1), "value": {}});
+    let nesting = Value::from_iter((0..200).map(nest)).to_string();
+    let there = format!("{CONFIG_MAPS}/there");
+    let apply = format!("{there}?fieldManager=test");
+    let selector = format!("{PODS}?fieldSelector={}", "!".repeat(20_000));
+    let too_deep = || refusal(400, "BadRequest", "limit of 127 levels");
+    let forbidden = || refusal(403, "Forbidden", "cannot");
+    #[rustfmt::skip]
+    let cases = [
+        ("nested YAML", unprivileged, "POST", REVIEWS, YAML, deep.as_str(), too_deep()),
+        ("nested YAML to apply", admin, "PATCH", &apply, "application/apply-patch+yaml", &deep, too_deep()),
+        ("nested YAML as delete options", admin, "DELETE", &there, YAML, &deep, too_deep()),
+        ("YAML aliases", unprivileged, "POST", REVIEWS, YAML, &aliases, refusal(400, "BadRequest", "excessive aliasing")),
+        ("JSON patch that nests", admin, "PATCH", &there, JSON_PATCH, &nesting, too_deep()),
+        ("long field selector", admin, "GET", &selector, JSON, "", refusal(400, "BadRequest", "more than 16384")),
+        ("forbidden create is not parsed", unprivileged, "POST", CONFIG_MAPS, YAML, &deep, forbidden()),
+        ("forbidden update is not parsed", unprivileged, "PUT", &there, JSON, "{", forbidden()),
+        ("forbidden patch is not parsed", unprivileged, "PATCH", &there, JSON_PATCH, "{", forbidden()),
+        ("forbidden delete is not parsed", unprivileged, "DELETE", &there, JSON, "{", forbidden()),
+        ("forbidden deletecollection is not parsed", unprivileged, "DELETE", CONFIG_MAPS, JSON, "{", forbidden()),
+    ];
+    for (name, rest, method, path, media_type, body, wanted) in cases {
+        table.case("curl", name, || {
+            check(
+                &rest.send(method, path, media_type, body.as_bytes())?,
+                &wanted,
+            )
+        })?;
+    }
+    Ok(())
+}
+
+/// The most expensive requests within the limits do not hold up `/readyz`. The comparison is between the two, so that
+/// it does not depend on the machine's speed.
+pub fn readiness_during_expensive_requests(rest: &Rest) -> Result<()> {
+    let containers = vec![json!({}); 99_000];
+    let pod =
+        json!({"metadata": {"name": "costly"}, "spec": {"containers": containers}}).to_string();
+    let mut seen = Vec::new();
+    // A loaded machine can delay a probe by itself; a blocked runtime does so every time.
+    for _ in 0..3 {
+        let (slowest_probe, request) =
+            std::thread::scope(|scope| -> Result<(Duration, Duration)> {
+                let start = Instant::now();
+                let request = scope.spawn(|| rest.send("POST", PODS, JSON, pod.as_bytes()));
+                let mut slowest = Duration::ZERO;
+                while !request.is_finished() {
+                    let probe = Instant::now();
+                    let answer = rest.send("GET", "/readyz", JSON, b"")?;
+                    ensure!(answer.code == 200, "/readyz: {}", answer.text);
+                    slowest = slowest.max(probe.elapsed());
+                }
+                let answer = request
+                    .join()
+                    .map_err(|_| anyhow!("the request panicked"))??;
+                ensure!(answer.code == 422, "the pod got {}", answer.code);
+                Ok((slowest, start.elapsed()))
+            })?;
+        println!("the request took {request:?}, the slowest /readyz {slowest_probe:?}");
+        if slowest_probe < request / 4 {
+            return Ok(());
+        }
+        seen.push((slowest_probe, request));
+    }
+    Err(anyhow!(
+        "/readyz waited for the request; slowest probe and request: {seen:?}"
+    ))
+}
+
+/// `managedFields` nests deeper than the object itself, which must not make a stored object unreadable.
+pub fn deep_objects_stay_readable(kubectl: &Kubectl, rest: &Rest) -> Result<()> {
+    const THINGS: &str = "/apis/example.com/v1/things";
+    let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    let crd = json!({"metadata": {"name": "things.example.com"}, "spec": {"group": "example.com", "scope": "Cluster",
+        "names": {"kind": "Thing", "plural": "things"},
+        "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]}});
+    let crds = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    let answer = rest.send("POST", crds, JSON, crd.to_string().as_bytes())?;
+    ensure!(answer.code == 201, "{}", answer.text);
+    eventually("the CRD is served", PATIENCE, || {
+        kubectl.ok(&["get", "things"])
+    })?;
+    for (levels, code) in [(114, 201), (115, 400), (126, 400)] {
+        let spec = (0..levels).fold(json!(1), |inner, _| json!({"a": inner}));
+        let thing = json!({"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"generateName": "a"}, "spec": spec});
+        let answer = rest.send("POST", THINGS, JSON, thing.to_string().as_bytes())?;
+        ensure!(answer.code == code, "{levels} levels: {}", answer.text);
+        ensure!(
+            code == 201 || answer.text.contains("limit of 120 levels"),
+            "{}",
+            answer.text
+        );
+    }
+    let list = rest.send("GET", THINGS, JSON, b"")?.json()?;
+    ensure!(list["items"].as_array().map(Vec::len) == Some(1));
+    kubectl.ok(&["delete", "things", "--all"]).map(drop)
+}
