@@ -31,6 +31,7 @@ fn every_option_makes_a_difference() {
         (MeshConfig::check(options), MeshConfig::unread(options)),
         (Ok(()), Vec::new())
     );
+    #[allow(clippy::disallowed_methods)]
     let options: Value = serde_yaml_ng::from_str(options).unwrap();
     let mut all = Vec::new();
     fields(&options, "", &mut all);
