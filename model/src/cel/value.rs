@@ -177,11 +177,22 @@ impl<'a> Value<'a> {
 
     /// As JSON has it. The error names a type that has no form there.
     pub fn to_json(&self) -> Result<Json, Fault> {
+        self.to_json_within(&Meter::new(0))
+    }
+
+    /// Lists can share their items, so a cheap value can be exponentially large as JSON.
+    fn to_json_within(&self, meter: &Meter) -> Result<Json, Fault> {
+        meter.make_items(1)?;
+        match self {
+            Value::Text(text) => meter.make(text.len())?,
+            Value::Bytes(bytes) => meter.make(bytes.len())?,
+            _ => {}
+        }
         // Larger ones have no exact neighbours.
         const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
         Ok(match self {
             Value::Null | Value::Optional(None) => Json::Null,
-            Value::Optional(Some(value)) => value.to_json()?,
+            Value::Optional(Some(value)) => value.to_json_within(meter)?,
             Value::Bool(value) => (*value).into(),
             Value::Int(number) => (*number).into(),
             Value::Uint(number) => (*number).into(),
@@ -197,7 +208,12 @@ impl<'a> Value<'a> {
             Value::Duration(nanos) => format!("{}s", *nanos as f64 / 1e9).into(),
             Value::List(list) => {
                 let items = list.all()?;
-                Json::Array(items.iter().map(Value::to_json).collect::<Result<_, _>>()?)
+                Json::Array(
+                    items
+                        .iter()
+                        .map(|it| it.to_json_within(meter))
+                        .collect::<Result<_, _>>()?,
+                )
             }
             Value::Map(Map::Given(map, _)) => Json::Object((*map).clone()),
             Value::Map(Map::Made(entries)) => {
@@ -207,7 +223,7 @@ impl<'a> Value<'a> {
                         let found = key.type_name();
                         return Err(Fault::Error(format!("{found} is no key in JSON")));
                     };
-                    map.insert(String::from(&**key), value.to_json()?);
+                    map.insert(String::from(&**key), value.to_json_within(meter)?);
                 }
                 Json::Object(map)
             }

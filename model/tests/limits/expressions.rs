@@ -103,6 +103,20 @@ fn cel_evaluation_is_metered() {
 }
 
 #[test]
+fn formatting_lists_that_share_their_items_is_metered() {
+    let format = |times| {
+        let rule = format!(
+            "'%s'.format([self]{}) != ''",
+            ".map(a, dyn([a, a]))".repeat(times)
+        );
+        let schema = json!({"type": "integer", "x-kubernetes-validations": [{"rule": rule}]});
+        messages(&check(schema, json!(1), None))
+    };
+    assert_eq!(format(5), "");
+    assert!(format(30).contains("cost limit exceeded"));
+}
+
+#[test]
 fn a_regular_expression_is_limited() {
     let compile = |pattern: String| capped(20, 64, || compile(&pattern).map(drop));
     let class = |bytes: usize| format!("[{}]", "a".repeat(bytes - 2));

@@ -35,7 +35,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a>
         let Some(value) = given.next() else {
             return Err(Fault::error("index out of range: too few arguments"));
         };
-        let put = clause(verb, precision, &value)?;
+        let put = clause(verb, precision, &value, meter)?;
         meter.make(put.len())?;
         out.push_str(&put);
         rest = &after[verb.len_utf8()..];
@@ -66,7 +66,7 @@ pub fn unfit_template(template: &str, types: &[Type]) -> Result<(), Fault> {
                 _ if matches!(verb, 'f' | 'e') => Value::Double(0.0),
                 _ => Value::Int(0),
             };
-        clause(verb, 0, &sample)?;
+        clause(verb, 0, &sample, &Meter::new(0))?;
         rest = letters.as_str();
     }
     match types.next() {
@@ -88,7 +88,7 @@ fn precision(text: &str) -> Result<(usize, &str), Fault> {
     }
 }
 
-fn clause(verb: char, precision: usize, value: &Value<'_>) -> Result<String, Fault> {
+fn clause(verb: char, precision: usize, value: &Value<'_>, meter: &Meter) -> Result<String, Fault> {
     let only = |names: &str, on: &str| {
         let found = value.type_name();
         Err(Fault::Error(format!(
@@ -106,7 +106,7 @@ fn clause(verb: char, precision: usize, value: &Value<'_>) -> Result<String, Fau
         _ => None,
     };
     Ok(match (verb, value, number) {
-        ('s', ..) => return plain(value),
+        ('s', ..) => return plain(value, meter),
         ('d', Value::Int(number), _) => number.to_string(),
         ('d', Value::Uint(number), _) => number.to_string(),
         ('d', ..) => return only("decimal", "integers"),
@@ -197,18 +197,18 @@ fn scientific(number: f64, precision: usize) -> String {
     format!("{digits} × 10{sign}{exponent}")
 }
 
-fn plain(value: &Value<'_>) -> Result<String, Fault> {
+fn plain(value: &Value<'_>, meter: &Meter) -> Result<String, Fault> {
     match value {
         Value::Null => Ok("null".to_owned()),
         Value::List(list) => {
-            let items: Result<Vec<String>, Fault> = list.all()?.iter().map(literal).collect();
+            let items: Result<Vec<String>, Fault> = list.all()?.iter().map(|item| literal(item, meter)).collect();
             Ok(format!("[{}]", items?.join(", ")))
         }
         Value::Map(map) => {
             let mut entries = Vec::new();
             for key in map.keys() {
                 let found = map.find(&key)?.unwrap_or(Value::Null);
-                entries.push(format!("{}:{}", literal(&key)?, literal(&found)?));
+                entries.push(format!("{}:{}", literal(&key, meter)?, literal(&found, meter)?));
             }
             entries.sort();
             Ok(format!("{{{}}}", entries.join(", ")))
@@ -224,8 +224,11 @@ fn plain(value: &Value<'_>) -> Result<String, Fault> {
 }
 
 /// A value within a list or map, as an expression would write it.
-fn literal(value: &Value<'_>) -> Result<String, Fault> {
-    let shown = plain(value)?;
+fn literal(value: &Value<'_>, meter: &Meter) -> Result<String, Fault> {
+    // Lists can share their items, so a cheap value can print as an exponentially long text.
+    meter.make_items(1)?;
+    let shown = plain(value, meter)?;
+    meter.make(shown.len())?;
     Ok(match value {
         Value::Text(_) => format!("{shown:?}"),
         Value::Bytes(_) => format!("b{shown:?}"),
