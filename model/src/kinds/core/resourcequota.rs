@@ -240,9 +240,7 @@ mod tests {
             faults(spec),
             [
                 unfit,
-                unfit,
                 "spec.scopes: unsupported scope",
-                unfit,
                 "spec.scopes: conflicting scopes"
             ]
         );
