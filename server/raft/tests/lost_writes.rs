@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fleet::recorded::{FIRST, Recorded, SECOND};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 use trireme_raft::engine::{Column, Engine, Write};
 use trireme_raft::rocks::{Owner, RocksEngine};
@@ -53,7 +55,9 @@ fn key(number: usize) -> Bytes {
 }
 
 fn persist(engine: &RocksEngine, column: Column, number: usize, bytes: usize) -> io::Result<()> {
-    let value = (0..bytes).map(|index| (index % 251 + 1) as u8).collect();
+    // Incompressible, so that most of an SST file is data blocks.
+    let mut random = StdRng::seed_from_u64(number as u64);
+    let value = (0..bytes).map(|_| random.random::<u8>()).collect();
     let (key, (done, result)) = (key(number), mpsc::channel());
     let put = Write::Put { column, key, value };
     engine.persist(

@@ -16,22 +16,27 @@ use trireme_raft::{
 };
 use trireme_state::Command;
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_store_of_every_release_opens_whole() {
     for commit in [FIRST, SECOND] {
-        let recorded = Recorded::unpack(commit);
+        let mut cluster = Cluster::new(commit).await;
         let mut expected = expected(commit);
         if commit != FIRST {
             // Secrets are encrypted from level 2 on; `e2e_upgrade` reads them through the API.
             expected.retain(|object| !object.starts_with("[\"Secret\""));
         }
-        for (name, id) in &recorded.ids {
-            let config = ReplicaConfig::single(*id, recorded.store(name));
-            let replica = Replica::open(config).await.unwrap();
-            let found = objects(&replica);
+        // As a cluster: the last writes are in the log, and are applied once a leader commits them.
+        for name in NAMES {
+            cluster.start(name, &Timing::default()).await.unwrap();
+        }
+        for (id, server) in &cluster.running {
+            server.replica.read_barrier().await.unwrap();
+            let found = objects(&server.replica);
             let missing: Vec<_> = expected.difference(&found).collect();
-            assert!(missing.is_empty(), "{commit}: {name} lacks {missing:?}");
-            replica.shutdown().await;
+            assert!(missing.is_empty(), "{commit}: {id} lacks {missing:?}");
+        }
+        for name in NAMES {
+            cluster.stop(name).await;
         }
     }
 }
@@ -63,8 +68,8 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn new() -> Cluster {
-        let recorded = Recorded::unpack(FIRST);
+    async fn new(commit: &'static str) -> Cluster {
+        let recorded = Recorded::unpack(commit);
         let mut addresses = BTreeMap::new();
         for id in recorded.ids.values() {
             let listener = TcpListener::bind(ANY_PORT).await.unwrap();
@@ -131,7 +136,7 @@ const NAMES: [&str; 3] = ["server-1", "server-2", "server-3"];
 /// Upgraded and taken back server by server, and upgraded again; then the level rises, and there is no way back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_of_two_releases_are_one_cluster_until_they_agree_on_more() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = Cluster::new(FIRST).await;
     let (first, this) = (timing(Release::First, 0), timing(Release::This, 0));
     for name in NAMES {
         cluster.start(name, &first).await.unwrap();
