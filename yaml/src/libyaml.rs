@@ -5,8 +5,6 @@ use std::marker::PhantomData;
 use std::mem::MaybeUninit;
 use std::ops::Range;
 
-use unsafe_libyaml as sys;
-
 pub struct Event {
     pub kind: EventKind,
     /// The anchor that the node defines, or that the alias refers to.
@@ -34,19 +32,28 @@ pub struct Reference {
 
 pub struct Parser<'a> {
     /// Heap-allocated and only used through this pointer, because libyaml keeps a pointer to it.
-    raw: *mut MaybeUninit<sys::yaml_parser_t>,
+    raw: *mut MaybeUninit<unsafe_libyaml::yaml_parser_t>,
     input: PhantomData<&'a str>,
 }
 
 impl<'a> Parser<'a> {
     pub fn new(text: &'a str) -> Parser<'a> {
-        let raw = Box::into_raw(Box::new(MaybeUninit::<sys::yaml_parser_t>::uninit()));
+        let raw = Box::into_raw(Box::new(
+            MaybeUninit::<unsafe_libyaml::yaml_parser_t>::uninit(),
+        ));
         // SAFETY: `raw` is a valid allocation, which the first call initializes (it aborts rather than fails without
         // memory). `text` outlives the parser.
         unsafe {
-            let _ = sys::yaml_parser_initialize(raw.cast());
-            sys::yaml_parser_set_encoding(raw.cast(), sys::YAML_UTF8_ENCODING);
-            sys::yaml_parser_set_input_string(raw.cast(), text.as_ptr(), text.len() as u64);
+            let _ = unsafe_libyaml::yaml_parser_initialize(raw.cast());
+            unsafe_libyaml::yaml_parser_set_encoding(
+                raw.cast(),
+                unsafe_libyaml::YAML_UTF8_ENCODING,
+            );
+            unsafe_libyaml::yaml_parser_set_input_string(
+                raw.cast(),
+                text.as_ptr(),
+                text.len() as u64,
+            );
         }
         Parser {
             raw,
@@ -59,17 +66,20 @@ impl<'a> Parser<'a> {
     pub fn events<E>(self, mut visit: impl FnMut(Event) -> Result<(), E>) -> Result<usize, E> {
         let mut end = 0;
         loop {
-            let mut raw = MaybeUninit::<sys::yaml_event_t>::uninit();
+            let mut raw = MaybeUninit::<unsafe_libyaml::yaml_event_t>::uninit();
             // SAFETY: the parser is initialized. A successful call initializes the event, which is copied and then freed once.
             let (event, is_last) = unsafe {
-                if sys::yaml_parser_parse(self.raw.cast(), raw.as_mut_ptr()).fail {
+                if unsafe_libyaml::yaml_parser_parse(self.raw.cast(), raw.as_mut_ptr()).fail {
                     return Ok(end);
                 }
                 let raw = raw.assume_init_mut();
                 end = raw.end_mark.index as usize;
-                let is_last = matches!(raw.type_, sys::YAML_STREAM_END_EVENT | sys::YAML_NO_EVENT);
+                let is_last = matches!(
+                    raw.type_,
+                    unsafe_libyaml::YAML_STREAM_END_EVENT | unsafe_libyaml::YAML_NO_EVENT
+                );
                 let event = copy(raw);
-                sys::yaml_event_delete(raw);
+                unsafe_libyaml::yaml_event_delete(raw);
                 (event, is_last)
             };
             if is_last {
@@ -83,25 +93,28 @@ impl<'a> Parser<'a> {
     pub fn references(self, end: usize) -> Vec<Reference> {
         let mut references = Vec::new();
         loop {
-            let mut raw = MaybeUninit::<sys::yaml_token_t>::uninit();
+            let mut raw = MaybeUninit::<unsafe_libyaml::yaml_token_t>::uninit();
             // SAFETY: as in `events`, for a token.
             let (kind, span) = unsafe {
-                if sys::yaml_parser_scan(self.raw.cast(), raw.as_mut_ptr()).fail {
+                if unsafe_libyaml::yaml_parser_scan(self.raw.cast(), raw.as_mut_ptr()).fail {
                     return references;
                 }
                 let raw = raw.assume_init_mut();
                 let span = raw.start_mark.index as usize..raw.end_mark.index as usize;
                 let kind = raw.type_;
-                sys::yaml_token_delete(raw);
+                unsafe_libyaml::yaml_token_delete(raw);
                 (kind, span)
             };
             match kind {
                 _ if span.start >= end => return references,
-                sys::YAML_STREAM_END_TOKEN | sys::YAML_NO_TOKEN => return references,
-                sys::YAML_ANCHOR_TOKEN | sys::YAML_ALIAS_TOKEN => references.push(Reference {
-                    is_anchor: kind == sys::YAML_ANCHOR_TOKEN,
-                    name: span.start + 1..span.end,
-                }),
+                unsafe_libyaml::YAML_STREAM_END_TOKEN | unsafe_libyaml::YAML_NO_TOKEN => {
+                    return references;
+                }
+                unsafe_libyaml::YAML_ANCHOR_TOKEN | unsafe_libyaml::YAML_ALIAS_TOKEN => references
+                    .push(Reference {
+                        is_anchor: kind == unsafe_libyaml::YAML_ANCHOR_TOKEN,
+                        name: span.start + 1..span.end,
+                    }),
                 _ => {}
             }
         }
@@ -112,7 +125,7 @@ impl Drop for Parser<'_> {
     fn drop(&mut self) {
         // SAFETY: `new` allocated and initialized the parser, and nothing uses it after this.
         unsafe {
-            sys::yaml_parser_delete(self.raw.cast());
+            unsafe_libyaml::yaml_parser_delete(self.raw.cast());
             drop(Box::from_raw(self.raw));
         }
     }
@@ -120,27 +133,27 @@ impl Drop for Parser<'_> {
 
 /// # Safety
 /// `raw` must have been filled by `yaml_parser_parse`, and not been deleted.
-unsafe fn copy(raw: &sys::yaml_event_t) -> Event {
+unsafe fn copy(raw: &unsafe_libyaml::yaml_event_t) -> Event {
     let none = std::ptr::null_mut();
     // SAFETY: the event's type selects the member of the union. Anchors and tags are null or C strings that the event owns.
     unsafe {
         let (kind, anchor, tag) = match raw.type_ {
-            sys::YAML_DOCUMENT_START_EVENT => (EventKind::DocumentStart, none, none),
-            sys::YAML_ALIAS_EVENT => (EventKind::Alias, raw.data.alias.anchor, none),
-            sys::YAML_SCALAR_EVENT => {
+            unsafe_libyaml::YAML_DOCUMENT_START_EVENT => (EventKind::DocumentStart, none, none),
+            unsafe_libyaml::YAML_ALIAS_EVENT => (EventKind::Alias, raw.data.alias.anchor, none),
+            unsafe_libyaml::YAML_SCALAR_EVENT => {
                 let node = raw.data.scalar;
                 let bytes = node.length as usize;
                 (EventKind::Scalar { bytes }, node.anchor, node.tag)
             }
-            sys::YAML_SEQUENCE_START_EVENT => {
+            unsafe_libyaml::YAML_SEQUENCE_START_EVENT => {
                 let node = raw.data.sequence_start;
                 (EventKind::CollectionStart, node.anchor, node.tag)
             }
-            sys::YAML_MAPPING_START_EVENT => {
+            unsafe_libyaml::YAML_MAPPING_START_EVENT => {
                 let node = raw.data.mapping_start;
                 (EventKind::CollectionStart, node.anchor, node.tag)
             }
-            sys::YAML_SEQUENCE_END_EVENT | sys::YAML_MAPPING_END_EVENT => {
+            unsafe_libyaml::YAML_SEQUENCE_END_EVENT | unsafe_libyaml::YAML_MAPPING_END_EVENT => {
                 (EventKind::CollectionEnd, none, none)
             }
             _ => (EventKind::Other, none, none),

@@ -225,10 +225,17 @@ fn entries<T: DeserializeOwned + Default>(
 pub(super) fn parse<T: DeserializeOwned + Default>(text: &str) -> serde_json::Result<T> {
     let mut value = match serde_json::from_str(text) {
         Ok(value) => value,
-        Err(_) => match serde_yaml_ng::Deserializer::from_str(text).next() {
-            Some(document) => Value::deserialize(document).map_err(serde_json::Error::custom)?,
-            None => Value::Null,
-        },
+        Err(_) => {
+            let yaml = trireme_yaml::Checked::new(text).map_err(serde_json::Error::custom)?;
+            let first = yaml
+                .deserializer()
+                .next()
+                .map(Value::deserialize)
+                .transpose();
+            first
+                .map_err(serde_json::Error::custom)?
+                .unwrap_or_default()
+        }
     };
     normalize(&mut value);
     match value {

@@ -155,7 +155,7 @@ async fn the_first_file_wins_and_paths_are_relative_to_the_defining_file() {
 async fn encodings_and_yaml_forms_are_equivalent() {
     let files = Files::new();
     let plain = document(INSECURE, "token: t");
-    let value: Value = serde_yaml_ng::from_str(&plain).unwrap();
+    let value: Value = trireme_yaml::from_str(&plain).unwrap();
     let windows = format!("\u{feff}{}", plain.replace('\n', "\r\n"));
     let utf16 = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let texts = [
