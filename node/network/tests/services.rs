@@ -229,6 +229,17 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
             .collect::<Vec<_>>(),
         ["b"]
     );
+    // An external IP never takes a cluster IP or a load balancer's address, even if its Service comes first.
+    let balancer_ip = ip("10.43.0.77");
+    let mut thief = service("a-thief", "10.43.0.12", &all[1..]);
+    thief.external_ips = vec![ip("10.43.0.10"), balancer_ip];
+    let mut web = service("web", "10.43.0.10", &all[..1]);
+    (web.external_ips, web.guarded_ips) = (vec![balancer_ip], vec![balancer_ip]);
+    assert_eq!(sync(&[thief, web]).conflicts.len(), 2);
+    for address in ["10.43.0.10", "10.43.0.77"] {
+        let reached: Vec<_> = count(&two.a, address, 80, 20).into_keys().collect();
+        assert_eq!(reached, ["b"], "{address}");
+    }
     two.one.run(ServiceRules::clear).unwrap();
     two.one.run(ServiceRules::clear).unwrap();
     let tables = two

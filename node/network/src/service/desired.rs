@@ -1,6 +1,6 @@
 //! From services to map elements.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::table::{Chain, Clients, Draw, Lookup};
@@ -113,7 +113,9 @@ struct Choice<'a, A> {
 }
 
 impl<A: Address> Desired<A> {
-    /// Rules earlier in `rules` win where two claim one address and port.
+    /// Where two rules claim one address and port, the one that it was allocated to (as a cluster IP or load balancer
+    /// address) wins, otherwise the earlier one. Any user who can create a Service chooses its `externalIPs`,
+    /// and must not take another Service's traffic with them (CVE-2020-8554).
     pub fn new(rules: Vec<Arc<ServiceRule<A>>>) -> Desired<A> {
         let mut desired = Desired {
             rules: Vec::new(),
@@ -121,13 +123,18 @@ impl<A: Address> Desired<A> {
             guards: Vec::new(),
             conflicts: Vec::new(),
         };
+        let allocated = rules.iter().flat_map(|rule| {
+            let addresses = rule.cluster_ips.iter().chain(&rule.guarded_ips);
+            addresses.map(|address| (*address, rule.protocol, rule.port))
+        });
+        let allocated: BTreeSet<_> = allocated.collect();
         for rule in &rules {
-            desired.add(rule);
+            desired.add(rule, &allocated);
         }
         Desired { rules, ..desired }
     }
 
-    fn add(&mut self, rule: &ServiceRule<A>) {
+    fn add(&mut self, rule: &ServiceRule<A>, allocated: &BTreeSet<(A, Protocol, u16)>) {
         let local: Vec<Endpoint<A>> = local(rule).copied().collect();
         let all = rule.endpoints.as_slice();
         let inside = Choice {
@@ -165,7 +172,15 @@ impl<A: Address> Desired<A> {
             self.lead(rule, Key::Front(front(Some(*address), rule.port)), inside);
         }
         for address in &rule.external_ips {
-            self.lead(rule, Key::Front(front(Some(*address), rule.port)), outside);
+            let key = Key::Front(front(Some(*address), rule.port));
+            if rule.guarded_ips.contains(address)
+                || !allocated.contains(&(*address, rule.protocol, rule.port))
+            {
+                self.lead(rule, key, outside);
+            } else {
+                let conflict = format!("{}: {key:?} is allocated to another Service", rule.name);
+                self.conflicts.push(conflict);
+            }
         }
         for address in &rule.host_ips {
             let key = Key::HostPort(front(Some(*address), rule.port));
