@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use trireme_client::{Client, ClientConfig, WatchOptions, v1};
-use trireme_model::kinds::{LEASE, NODE, POD};
+use trireme_model::kinds::{CONFIG_MAP, LEASE, NODE, POD};
 
 /// A node that is silent for 10 s is tainted, and an isolated server ends its watches no sooner. Failover takes about 4 s.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(9);
@@ -33,6 +33,20 @@ fn clients_leave_isolated_servers_and_survive_the_replacement_of_all() -> Result
         fixture.isolate_and_heal("follower", 1)?;
         fixture.lose_quorum_and_heal()?;
         fixture.replace_all_servers()
+    };
+    scenario().with_context(|| cluster.logs())?;
+    cluster.down()
+}
+
+/// Each isolation outlasts every timeout of servers, nodes and controllers.
+#[test]
+#[ignore = "isolates each server for 35 s; scripts/test.sh long runs it"]
+fn nodes_stay_ready_under_load_while_each_server_is_isolated() -> Result<()> {
+    let cluster = Cluster::up(&["--servers", "3", "--nodes", "2", "--no-sample"])?;
+    let scenario = || {
+        let fixture = Fixture::new(&cluster)?;
+        let mut names = SERVERS.iter();
+        names.try_for_each(|server| fixture.isolate_under_load(server, Duration::from_secs(35)))
     };
     scenario().with_context(|| cluster.logs())?;
     cluster.down()
@@ -235,6 +249,58 @@ impl<'a> Fixture<'a> {
 
         self.heal(&isolated)?;
         self.servers.serves(self.cluster.pid_of(&isolated)?)
+    }
+
+    /// Isolates the server that the first node uses, while four clients write and a pod is created every few seconds.
+    fn isolate_under_load(&self, server: &str, duration: Duration) -> Result<()> {
+        let other = SERVERS.iter().find(|it| **it != server);
+        let healthy = self.client(&self.api_address(other.context("another server")?)?)?;
+        self.restart_node(&self.api_address(server)?)?;
+        self.until_pod_reported(&healthy, &format!("before-{server}"), TIMEOUT)?;
+        let writers = (0..4).map(|writer| {
+            let (client, server) = (healthy.clone(), server.to_owned());
+            self.runtime.spawn(async move {
+                for number in 0_u64.. {
+                    let name = format!("load-{server}-{writer}-{number}");
+                    let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
+                    let _ = client.create(CONFIG_MAP, "default", &object).await;
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+            })
+        });
+        let writers: Vec<_> = writers.collect();
+        let mut nodes = self
+            .runtime
+            .block_on(healthy.watch(NODE, &WatchOptions::default()))?;
+
+        self.isolate(server)?;
+        let (start, mut slowest, mut pods) = (Instant::now(), Duration::ZERO, 0);
+        while start.elapsed() < duration {
+            let created = Instant::now();
+            self.until_pod_reported(
+                &healthy,
+                &format!("without-{server}-{pods}"),
+                FAILOVER_TIMEOUT,
+            )?;
+            (slowest, pods) = (slowest.max(created.elapsed()), pods + 1);
+            let stay_ready = async {
+                while let Some(event) = nodes.next().await {
+                    let event = format!("{:?}", event?);
+                    let is_tainted =
+                        ["not-ready", "unreachable"].map(|it| format!("node.kubernetes.io/{it}"));
+                    ensure!(!is_tainted.iter().any(|it| event.contains(it)), "{event}");
+                }
+                anyhow::bail!("the watch of nodes ended")
+            };
+            let watched = async { tokio::time::timeout(Duration::from_secs(2), stay_ready).await };
+            self.runtime.block_on(watched).unwrap_or(Ok(()))?;
+        }
+        println!(
+            "{server} isolated for {duration:?}: no node tainted; the slowest of {pods} pods took {slowest:?}"
+        );
+        writers.iter().for_each(|writer| writer.abort());
+        self.heal(server)?;
+        self.servers.serves(self.cluster.pid_of(server)?)
     }
 
     /// Without any quorum, proxies keep their streams, new proxies are configured, and the node keeps its server list.
