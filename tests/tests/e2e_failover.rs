@@ -35,7 +35,7 @@ fn clients_leave_isolated_servers_and_survive_the_replacement_of_all() -> Result
         fixture.replace_all_servers()
     };
     scenario().with_context(|| cluster.logs())?;
-    cluster.down()
+    shut_down(cluster)
 }
 
 /// Each isolation outlasts every timeout of servers, nodes and controllers.
@@ -49,6 +49,12 @@ fn nodes_stay_ready_under_load_while_each_server_is_isolated() -> Result<()> {
         names.try_for_each(|server| fixture.isolate_under_load(server, Duration::from_secs(35)))
     };
     scenario().with_context(|| cluster.logs())?;
+    shut_down(cluster)
+}
+
+/// The fixture's own processes log next to the machines, and `trireme down` keeps files that it did not create.
+fn shut_down(cluster: Cluster) -> Result<()> {
+    std::fs::remove_dir_all(cluster.data().join("logs"))?;
     cluster.down()
 }
 

@@ -202,9 +202,10 @@ fn flushed() -> (TempDir, PathBuf) {
 fn a_corrupt_sst_block_is_rejected_at_start() {
     let (store, sst) = flushed();
     let image = image_of(store.path());
-    assert_eq!(open_as(&image, &Owner::new(1)), Ok(20));
     let middle = image[&sst].len() / 2;
     assert_rejected(open_after(&image, &sst, |it| it[middle] ^= 1), &sst);
+    // Last, because all copies of a file share their entries in the process's block cache.
+    assert_eq!(open_as(&image, &Owner::new(1)), Ok(20));
 }
 
 #[test]
