@@ -29,11 +29,13 @@ fn ranked(
         let is_local = listen.ip().is_unspecified() && address.ip().is_loopback();
         address == listen || (is_local && address.port() == listen.port())
     };
+    // Next to a configured member, another configured address is more likely a server that is still joining.
+    let names_a_member = configured.iter().any(|it| known.members.contains(it));
     let candidates = known.candidates(configured).into_iter();
     let ranked = candidates.filter_map(|text| {
         let address = text.parse().ok().filter(|address| !is_own(*address))?;
         let rank = match (known.others.contains(&text), known.members.contains(&text)) {
-            (true, _) => 0,
+            (true, _) => u8::from(names_a_member),
             (false, true) => 1,
             (false, false) => 2,
         };
@@ -88,6 +90,17 @@ impl Backends {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_configured_server_that_has_not_joined_does_not_outrank_a_member() {
+        let configured = ["192.0.2.1:6443".to_owned(), "192.0.2.2:6443".to_owned()];
+        let known = KnownServers {
+            members: configured[..1].to_vec(),
+            others: configured[1..].to_vec(),
+        };
+        let ranked = ranked(&known, &configured, "127.0.0.1:6443".parse().unwrap());
+        assert_eq!(ranked.iter().map(|it| it.1).collect::<Vec<_>>(), [1, 1]);
+    }
 
     #[test]
     fn removed_servers_rank_last_and_the_balancer_never_relays_to_itself() {
