@@ -240,8 +240,12 @@ fn another_namespace_cannot_take_a_host(kubectl: &Kubectl, answers: Answers<'_>)
         kubectl,
         &format!("-n away create ingress older --class trireme {rules} --dry-run=client -o json"),
     )?;
-    let replaced = kubectl.with_input(&["--as", "eve", "replace", "-f", "-"], &edited)?;
-    ensure!(replaced.status.success(), "{replaced:?}");
+    // The controller's status update can conflict with the replacement.
+    eventually("the Ingress is replaced", PATIENCE, || {
+        let replaced = kubectl.with_input(&["--as", "eve", "replace", "-f", "-"], &edited)?;
+        ensure!(replaced.status.success(), "{replaced:?}");
+        Ok(())
+    })?;
     answers("edited.test", "/", 503, "")?;
     answers("bank.test", "/login", 200, "version blog-api")?;
     wait_for_event(kubectl, "away", "older", "HostNotOwned")?;
