@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Searches, by cargo-fuzz, for bytes that break one of the properties of fuzz/properties, as many at a time as there
+# Searches, by cargo-fuzz, for bytes that break one of the properties of tests/fuzz/properties, as many at a time as there
 # are cores. Begins with the committed corpus and what earlier runs on this machine found interesting.
 # Usage: scripts/fuzz.sh [SECONDS [PROPERTY...]]
-# A find is left in ~/.cache/trireme/fuzz/finds/PROPERTY: its bytes belong into fuzz/corpus/PROPERTY with the fix.
+# A find is left in ~/.cache/trireme/fuzz/finds/PROPERTY: its bytes belong into tests/fuzz/corpus/PROPERTY with the fix.
 # A nightly compiler, where there is one, adds AddressSanitizer. Exits with 75 where cargo-fuzz cannot be had:
 # the same properties hold in `make test` by a seed.
 set -euo pipefail
@@ -29,15 +29,15 @@ if ! "$tools/bin/cargo-fuzz" --version 2>/dev/null | grep -x "cargo-fuzz $versio
 fi
 
 # The same versions as everywhere else; cargo adds what only the program for libFuzzer needs.
-cp Cargo.lock fuzz/Cargo.lock
+cp Cargo.lock tests/fuzz/Cargo.lock
 export CARGO_TARGET_DIR="$place/target"
-[ $# -gt 0 ] || mapfile -t properties < <(ls fuzz/corpus)
+[ $# -gt 0 ] || mapfile -t properties < <(ls tests/fuzz/corpus)
 [ $# -eq 0 ] || properties=("$@")
 begin=$SECONDS
-(cd fuzz/properties && "${build[@]}" --fuzz-dir .. properties 2>&1) | sed -n '/^error/,$p'
+(cd tests/fuzz/properties && "${build[@]}" --fuzz-dir .. properties 2>&1) | sed -n '/^error/,$p'
 echo "fuzz: built in $((SECONDS - begin)) s"
 program=$(ls -t "$CARGO_TARGET_DIR"/*/release/properties | head -n 1)
-corpus="$PWD/fuzz/corpus"
+corpus="$PWD/tests/fuzz/corpus"
 
 # Searches one property, and says in one go how it went.
 search() {

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Fetches what tests/tests/e2e_kernel boots, from Debian, into ~/.cache/trireme/peers/kernel, and prints that folder: the stock
+# Fetches what tests/e2e/tests/e2e_kernel boots, from Debian, into ~/.cache/trireme/peers/kernel, and prints that folder: the stock
 # kernel with the tools of AppArmor and NFS in guest/, the emulator in emulator/. All is unpacked and nothing installed: this machine
 # keeps its kernel, and gets no service. Does nothing where it is there already.
 set -euo pipefail

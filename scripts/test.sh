@@ -57,10 +57,10 @@ part 'clippy' cargo clippy --locked --release --workspace --all-targets -- -D wa
 part 'purity' cargo run --locked --release --quiet --package xtask -- tidy
 part 'licences' cargo run --locked --release --quiet --package xtask -- licences
 part 'build' scripts/build.sh tests
-part 'unit and property tests' scripts/programs.sh 3 kept --exclude e2e --exclude oracle --tests --
+part 'unit and property tests' scripts/programs.sh 3 kept --exclude e2e --exclude envoy-parity --tests --
 part 'stock clients' finished peers
 begin simulation scripts/simulate.sh "$mode"
-part 'oracle' cargo test --locked --release --workspace --test oracle --no-fail-fast -- --nocapture
+part 'Envoy parity' cargo test --locked --release --workspace --test oracle --no-fail-fast -- --nocapture
 part 'simulation' finished simulation
 part 'end to end' scripts/programs.sh 3 'e2e_figures|e2e_upgrade' --test 'e2e_*' -- --test-threads=1 --nocapture
 if [ "$mode" = long ]; then

@@ -117,7 +117,7 @@ async fn save(file: &Path, without_key: bool, place: &Place) -> Result<()> {
     let runtime = Handle::current();
     let path = file.to_owned();
     let writing = tokio::task::spawn_blocking(move || {
-        trireme_files::fill(&path, |out| {
+        trireme_atomic_file::fill(&path, |out| {
             while let Some(part) = runtime.block_on(parts.next()).map_err(io::Error::other)? {
                 out.write_all(&part)?;
             }

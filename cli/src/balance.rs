@@ -18,8 +18,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use trireme_atomic_file::ServersFile;
 use trireme_client::{Client, ClientConfig};
-use trireme_files::ServersFile;
 
 use health::Server;
 use members::{Backend, Backends};

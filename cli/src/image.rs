@@ -158,7 +158,7 @@ fn export(store: &ImageStore, names: &[String], output: Option<&Path>) -> Result
             .write(true)
             .open(path)
             .and_then(|file| export_to(store, names, file)),
-        _ => trireme_files::fill(path, |file| export_to(store, names, file)),
+        _ => trireme_atomic_file::fill(path, |file| export_to(store, names, file)),
     };
     written.with_context(|| format!("writing {}", path.display()))
 }

@@ -143,7 +143,7 @@ fn remove_state(data: &Path) -> Result<()> {
     // A server in the same directory uses the same CA file.
     let ca = (!data.join("server.json").exists()).then_some("tls/ca.pem");
     for file in STATE_FILES.into_iter().chain(ca).chain([IDENTITY]) {
-        remove_file(&data.join(format!("{file}{}", trireme_files::BESIDE)))?;
+        remove_file(&data.join(format!("{file}{}", trireme_atomic_file::BESIDE)))?;
         remove_file(&data.join(file))?;
     }
     Ok(())

@@ -66,7 +66,7 @@ fn package(out: &Path) -> Outcome<PathBuf> {
         probe.join("Cargo.toml"),
         "[package]\nname = \"probe\"\nedition = \"2024\"\n[dependencies]\nk8s-openapi = \"*\"\n[workspace]\n",
     )?;
-    std::fs::copy("../Cargo.lock", probe.join("Cargo.lock"))?;
+    std::fs::copy("../../Cargo.lock", probe.join("Cargo.lock"))?;
     let output = Command::new(std::env::var("CARGO")?)
         .args(["metadata", "--format-version", "1", "--offline"])
         .args(["--filter-platform", &std::env::var("TARGET")?])

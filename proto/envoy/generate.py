@@ -5,7 +5,7 @@ What it reads are .proto files of Envoy's API and of what that imports; crate en
 whose message is not named below is kept as its bytes, so that it can still be seen to be there; an enum inside such a
 message is a number. Name a message here when something is to look into it, run this again, and read the diff:
 
-    python3 xds/messages/generate.py envoy-types-0.7.7/proto > xds/messages/envoy.txt
+    python3 proto/envoy/generate.py envoy-types-0.7.7/proto > proto/envoy/envoy.txt
 """
 
 import pathlib

@@ -8,7 +8,7 @@
 //!
 //! [`drive()`] does so with [`WORKLOADS`], which have something to do for every controller that there is: the invariants of
 //! `check/` hold at every moment, counted on nodes where that matters, and the end is the same whatever happened. A seed
-//! has a turn of them. With a planted bug (`trireme_decide::planted`) it has those that the bug concerns, until it is found.
+//! has a turn of them. With a planted bug (`trireme_controllers::planted`) it has those that the bug concerns, until it is found.
 
 mod daemonset;
 mod deed;
@@ -34,14 +34,14 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 use sha2::{Digest, Sha256};
-use trireme_decide::planted::{self, Bug};
-use trireme_decide::{Configuration, controllers};
+use trireme_controllers::planted::{self, Bug};
+use trireme_controllers::{Configuration, controllers};
 use trireme_model::kinds;
-use trireme_reference::cluster::World;
-use trireme_reference::cluster::invariants::{
+use trireme_reference_model::cluster::World;
+use trireme_reference_model::cluster::invariants::{
     Bounds, bound_once, not_overcommitted, within_bounds,
 };
-use trireme_reference::store::Naive;
+use trireme_reference_model::store::Naive;
 use trireme_state::{Command, Compare, MemoryView, Operation, Transition, Txn};
 
 use crate::runner::Outcome;

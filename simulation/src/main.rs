@@ -19,10 +19,10 @@
 //! `--shrink` makes a failing world smaller: faults are numbered and draw apart, so that any of them can be left out.
 //!
 //! [`logic`] is state and decisions alone, without servers, at thousands of decisions a second: all controllers and the
-//! scheduler, beside machines that are cut off and lose their power. `trireme-decide` has bugs of its own to put back.
+//! scheduler, beside machines that are cut off and lose their power. `trireme-controllers` has bugs of its own to put back.
 //!
 //! Another kind of world, [`proxies`], has proxies between clients and upstreams, and the control plane that
-//! configures them; the bugs that `trireme-proxy-decide` can have put back (`planted`, switches again)
+//! configures them; the bugs that `trireme-proxy-core` can have put back (`planted`, switches again)
 //! are each to be found there.
 //!
 //! An operator changes the membership meanwhile: servers go, their disks are wiped, and others with new ids come at

@@ -43,7 +43,7 @@ use tokio::sync::watch;
 use trireme_check::configuration::{self, Loss};
 use trireme_check::traffic::{self, Ending};
 use trireme_mesh::Mesh;
-use trireme_proxy_decide::planted;
+use trireme_proxy_core::planted;
 use trireme_xds::pb::envoy::config::core::v3::Node;
 
 use crate::determinism;

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
 use trireme_client::{Client, ListOptions, ObjectList, now};
-use trireme_decide::{Change, View};
+use trireme_controllers::{Change, View};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::scheduler::{CONFIG_MAP, CONFIG_NAMESPACE};
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 use trireme_client::now;
-use trireme_decide::schedule::{has_pods, matters};
+use trireme_controllers::schedule::{has_pods, matters};
 use trireme_model::kinds::{self, Kind, Kinds};
 use trireme_model::schema::{self, FieldValidation};
 use trireme_model::{defaults, meta, strategy, validate};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use trireme_decide::schedule::{Explanation, NodeExplanation};
+use trireme_controllers::schedule::{Explanation, NodeExplanation};
 
 use crate::output::table;
 
@@ -102,7 +102,7 @@ pub fn help(explanation: &Explanation) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trireme_decide::schedule::{PluginScore, Reason};
+    use trireme_controllers::schedule::{PluginScore, Reason};
 
     fn refusing(node: &str, free: &str) -> NodeExplanation {
         NodeExplanation {

@@ -2,8 +2,8 @@
 
 use anyhow::{Context, Result};
 use trireme_client::Client;
-use trireme_decide::ObjectKey;
-use trireme_decide::schedule::{self, Explanation};
+use trireme_controllers::ObjectKey;
+use trireme_controllers::schedule::{self, Explanation};
 
 use super::{cluster, nodes};
 use crate::output::Format;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Result, bail};
 use serde_json::Value;
 use trireme_client::{Client, ListOptions};
-use trireme_decide::schedule::{self, Outlook, Prospect};
+use trireme_controllers::schedule::{self, Outlook, Prospect};
 use trireme_model::{kinds, meta};
 
 use super::manifests::Manifests;

@@ -194,7 +194,7 @@ pub fn remove_store(directory: &Path) -> Result<()> {
         return Ok(());
     }
     remove_file(&directory.join("images.json"))?;
-    remove_file(&directory.join(format!("images.json{}", trireme_files::BESIDE)))?;
+    remove_file(&directory.join(format!("images.json{}", trireme_atomic_file::BESIDE)))?;
     for part in ["blobs", "cache", "runs", "layers", "unfinished"] {
         unmount(&directory.join(part))?;
         remove_tree(&directory.join(part))?;

@@ -46,7 +46,7 @@ impl Made {
 
     fn write(&self, directory: &Path) -> Result<()> {
         let path = directory.join(FILE);
-        trireme_files::replace_soon(&path, &serde_json::to_vec(self)?)
+        trireme_atomic_file::replace_soon(&path, &serde_json::to_vec(self)?)
             .with_context(|| format!("writing {}", path.display()))
     }
 }

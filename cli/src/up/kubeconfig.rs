@@ -81,7 +81,7 @@ fn read(path: &Path) -> Result<Value> {
 }
 
 fn write(file: &Path, document: &Value) -> Result<()> {
-    trireme_files::replace(file, serde_yaml_ng::to_string(document)?.as_bytes())
+    trireme_atomic_file::replace(file, serde_yaml_ng::to_string(document)?.as_bytes())
         .with_context(|| format!("failed to write {}", file.display()))?;
     give_to_caller(file)
 }

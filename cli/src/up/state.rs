@@ -117,7 +117,8 @@ impl State {
     /// Whole or not at all.
     pub fn write(&self, path: &Path) -> Result<()> {
         let text = serde_json::to_vec_pretty(self)?;
-        trireme_files::replace(path, &text).with_context(|| format!("writing {}", path.display()))
+        trireme_atomic_file::replace(path, &text)
+            .with_context(|| format!("writing {}", path.display()))
     }
 
     pub fn servers(&self) -> impl Iterator<Item = &Machine> {

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::Code;
-use trireme_files::KnownServers;
+use trireme_atomic_file::KnownServers;
 
 use crate::authentication::{Authentication, Channel};
 use crate::connect::{Dialer, was_not_sent};

@@ -47,7 +47,7 @@ pub use informer::{Change, Informer, InformerOptions};
 pub use members::persist_servers;
 pub use tls::{TlsError, certificate_sha256, client_config, live_config, pinned_config};
 pub use token::{JoinToken, TokenError};
-pub use trireme_files::KnownServers;
+pub use trireme_atomic_file::KnownServers;
 pub use trireme_proto::v1;
 pub use unverified::unverified_config;
 pub use watch::{Watch, WatchEvent, WatchOptions};

@@ -16,7 +16,7 @@ use rand::Rng;
 use serde_json::Value;
 use tokio::sync::watch;
 use tonic::{Code, Streaming};
-use trireme_files::{KnownServers, ServersFile};
+use trireme_atomic_file::{KnownServers, ServersFile};
 use trireme_model::kinds;
 
 use crate::authentication::{Authentication, Channel};

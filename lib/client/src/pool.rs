@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::transport::Channel;
-use trireme_files::KnownServers;
+use trireme_atomic_file::KnownServers;
 
 use crate::connect::{self, Dialer};
 use crate::error::Error;

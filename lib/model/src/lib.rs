@@ -55,6 +55,6 @@ pub mod typed;
 pub mod validate;
 pub mod volumes;
 
-use trireme_pattern as pattern;
+use trireme_re2 as pattern;
 
 pub use serde_json::Value;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use trireme_container::{ContainerError, ContainerState, ContainerStatus, Exit};
-use trireme_node_decide::{Instance, Report, SandboxState, StartFailure};
+use trireme_node_lifecycle::{Instance, Report, SandboxState, StartFailure};
 
 /// How often a start that an earlier agent had begun is looked at, and for how long: the runtime's
 /// own limit for a start.

@@ -8,7 +8,7 @@ use std::sync::Once;
 use std::time::Duration;
 use tokio::process::Command;
 use tokio::sync::Mutex;
-use trireme_node_decide::confinement::{self, Profile};
+use trireme_node_lifecycle::confinement::{self, Profile};
 
 /// As the profile calls itself.
 const NAME: &str = "trireme-default";

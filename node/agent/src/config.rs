@@ -11,7 +11,7 @@ use trireme_client::KnownServers;
 use trireme_identity::{Live, Trust};
 use trireme_model::range::Range;
 use trireme_network::Cidr;
-use trireme_node_decide::eviction::Thresholds;
+use trireme_node_lifecycle::eviction::Thresholds;
 
 /// An image that comes with the binary, so that it needs no registry.
 #[derive(Clone, Debug)]

@@ -15,7 +15,7 @@ use trireme_container::{
 };
 use trireme_image::Image;
 use trireme_model::quantity::Quantity;
-use trireme_node_decide::{StartFailure, qos};
+use trireme_node_lifecycle::{StartFailure, qos};
 
 /// The kernel's scheduling period, and the least quota it takes.
 const CPU_PERIOD_US: i128 = 100_000;
@@ -92,7 +92,7 @@ pub(crate) fn pod_limits(pod: &Pod) -> Limits {
     let Some(spec) = &pod.spec else {
         return Limits::default();
     };
-    let requests = trireme_node_decide::admit::requests(pod);
+    let requests = trireme_node_lifecycle::admit::requests(pod);
     let all: Vec<Limits> = spec
         .containers
         .iter()

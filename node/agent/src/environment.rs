@@ -7,7 +7,7 @@ use crate::{beneath, volumes};
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, FileKeySelector, Pod};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
-use trireme_node_decide::env_file;
+use trireme_node_lifecycle::env_file;
 
 /// Of a file with variables: as much as a ConfigMap holds.
 const FILE_MAX_BYTES: u64 = 1 << 20;
@@ -188,7 +188,7 @@ async fn from_source(
         });
     }
     if let Some(selector) = &source.resource_field_ref {
-        let all: Vec<Container> = trireme_node_decide::containers(pod)
+        let all: Vec<Container> = trireme_node_lifecycle::containers(pod)
             .into_iter()
             .map(|found| found.container)
             .collect();

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{Pod, Service};
 use serde_json::{Value, json};
 use trireme_client::{Client, Event, EventWriter};
-use trireme_node_decide::{EventRecord, EventType, field_path};
+use trireme_node_lifecycle::{EventRecord, EventType, field_path};
 
 /// Hands events to the task that writes them.
 #[derive(Clone)]

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use tokio_util::sync::CancellationToken;
-use trireme_node_decide::eviction::{self, Shortage, Signal, Supply, Usage};
-use trireme_node_decide::{Report, manifest};
+use trireme_node_lifecycle::eviction::{self, Shortage, Signal, Supply, Usage};
+use trireme_node_lifecycle::{Report, manifest};
 
 use crate::agent::Agent;
 use crate::pods::{PodHandle, PodSeen};

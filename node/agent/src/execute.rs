@@ -20,7 +20,7 @@ use trireme_client::DeleteOptions;
 use trireme_container::{Limits, PodSandbox, SandboxSpec};
 use trireme_model::kinds;
 use trireme_network::Addresses;
-use trireme_node_decide::{Action, HookKind, ProbeKind, Report, StartFailure, manifest};
+use trireme_node_lifecycle::{Action, HookKind, ProbeKind, Report, StartFailure, manifest};
 
 /// Pause before a sandbox that could not be taken down is tried again.
 const REMOVE_RETRY: Duration = Duration::from_secs(1);

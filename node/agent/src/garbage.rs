@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-use trireme_node_decide::EventType;
+use trireme_node_lifecycle::EventType;
 
 /// Images are looked at this often: the kubelet's ImageGCPeriod.
 const PERIOD: Duration = Duration::from_secs(300);
@@ -29,7 +29,7 @@ fn in_use(agent: &Agent) -> (BTreeSet<String>, BTreeSet<PathBuf>) {
     let mut layers = BTreeSet::new();
     for handle in agent.pods.all() {
         let seen = handle.seen.borrow().clone();
-        for found in trireme_node_decide::containers(&seen.pod) {
+        for found in trireme_node_lifecycle::containers(&seen.pod) {
             names.extend(found.container.image);
         }
         let uid = seen.pod.metadata.uid.as_deref().unwrap_or_default();

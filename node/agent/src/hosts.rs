@@ -113,7 +113,7 @@ fn show(path: &Path, text: &[u8]) -> io::Result<()> {
     if let Some(etc) = path.parent() {
         std::fs::create_dir_all(etc)?;
     }
-    trireme_files::replace_soon(path, text)?;
+    trireme_atomic_file::replace_soon(path, text)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o644))
 }
 

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodSecurityContext, SecurityCon
 use std::path::{Path, PathBuf};
 use trireme_container::{ContainerState, PidNamespace, Runtime, Seccomp, User};
 use trireme_image::Image;
-use trireme_node_decide::StartFailure;
+use trireme_node_lifecycle::StartFailure;
 
 /// Where the kubelet has its `Localhost` profiles, and other tools put them.
 const SECCOMP_PROFILES: &str = "/var/lib/kubelet/seccomp";

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use trireme_image::{Image, ImageStore, PullProgress, PullSecrets};
-use trireme_node_decide::ImageOutcome;
+use trireme_node_lifecycle::ImageOutcome;
 
 /// Pulls at once: enough to fill a link, few enough that none starves.
 const PULLS_MAX: usize = 4;

@@ -1,7 +1,7 @@
 //! The node agent: runs the pods that the API binds to this node.
 //!
 //! **In:** the API's pods, services, network policies, nodes, ConfigMaps and Secrets through `trireme-client`;
-//! decisions from `trireme-node-decide`. **Out:** containers (`trireme-container`), images
+//! decisions from `trireme-node-lifecycle`. **Out:** containers (`trireme-container`), images
 //! (`trireme-image`), networks with their rules (`trireme-network`), the pods' statuses and
 //! events, the Node object and its lease, and an HTTPS server for logs, exec, port-forward and what is used. Device plugins
 //! register at a socket in the node's own kubelet directory; drivers of storage and of claimed devices are found there (`plugins`).
@@ -21,7 +21,7 @@
 //!   is an error of that container, not of the node.
 //! - What a driver mounts or prepares for a pod is on disk before the driver is asked for it, and until it has taken it away.
 //!
-//! Deliberately not here: decisions (see `trireme-node-decide`), the controllers of storage drivers.
+//! Deliberately not here: decisions (see `trireme-node-lifecycle`), the controllers of storage drivers.
 
 mod adopt;
 mod agent;
@@ -77,7 +77,7 @@ pub use builtin::proxy_image;
 pub use config::{AgentConfig, BuiltinImage};
 pub use error::AgentError;
 use tokio_util::sync::CancellationToken;
-pub use trireme_node_decide::sysctl;
+pub use trireme_node_lifecycle::sysctl;
 
 /// Runs the agent until `shutdown`; pods go on running afterwards.
 ///

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use jiff::Timestamp;
-use trireme_node_decide::confinement::Modules;
+use trireme_node_lifecycle::confinement::Modules;
 
 /// A machine as a Node object describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use trireme_node_decide::{EventType, manifest};
+use trireme_node_lifecycle::{EventType, manifest};
 
 use crate::agent::Agent;
 

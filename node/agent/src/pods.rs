@@ -16,7 +16,7 @@ use trireme_client::{Change, Informer, InformerOptions};
 use trireme_container::{ContainerState, ContainerStatus, PodSandbox};
 use trireme_model::typed::Typed;
 use trireme_model::{kinds, meta, mirror};
-use trireme_node_decide::{
+use trireme_node_lifecycle::{
     EventRecord, EventType, Outcome, PodRuntime, admit, confinement, manifest, sysctl,
 };
 

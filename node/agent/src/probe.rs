@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::net::{TcpSocket, TcpStream};
 use trireme_container::{ContainerError, Runtime};
 use trireme_network::PROBE_MARK;
-use trireme_node_decide::ProbeOutcome;
+use trireme_node_lifecycle::ProbeOutcome;
 
 /// Bytes of an answer or of a command's output that are kept: the kubelet's number.
 const OUTPUT_MAX_BYTES: usize = 10 * 1024;

@@ -193,7 +193,7 @@ pub(crate) fn references(pod: &Pod) -> BTreeSet<Reference> {
     for secret in spec.image_pull_secrets.iter().flatten() {
         add(ReferenceKind::Secret, &secret.name);
     }
-    let containers: Vec<Container> = trireme_node_decide::containers(pod)
+    let containers: Vec<Container> = trireme_node_lifecycle::containers(pod)
         .into_iter()
         .map(|found| found.container)
         .collect();

@@ -17,8 +17,8 @@ use trireme_client::{Change, Informer, InformerOptions, PatchType};
 use trireme_model::typed::{Typed, Written};
 use trireme_model::volumes::DIRECTORY;
 use trireme_model::{kinds, meta};
-use trireme_node_decide::EventType;
-use trireme_node_decide::eviction::Signal;
+use trireme_node_lifecycle::EventType;
+use trireme_node_lifecycle::eviction::Signal;
 
 /// The namespace of nodes' leases.
 const LEASE_NAMESPACE: &str = "kube-node-lease";

@@ -6,8 +6,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio_util::sync::CancellationToken;
 use trireme_container::{Cgroup, ContainerError, Limits};
-use trireme_node_decide::Report;
-use trireme_node_decide::resize::{self, Allocation, Resized};
+use trireme_node_lifecycle::Report;
+use trireme_node_lifecycle::resize::{self, Allocation, Resized};
 
 use crate::agent::Agent;
 use crate::container::{limits_in, pod_limits};

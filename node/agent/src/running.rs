@@ -5,7 +5,7 @@ use crate::instance::container_id;
 use crate::pods::PodSeen;
 use jiff::Timestamp;
 use trireme_container::{Cgroup, ContainerState, Stats};
-use trireme_node_decide::Instance;
+use trireme_node_lifecycle::Instance;
 
 /// A container that runs.
 pub(crate) struct Running {

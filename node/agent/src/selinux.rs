@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Once};
 use trireme_container::{PodSandbox, SeLinux};
-use trireme_node_decide::confinement::labels::{self, Categories, Label, Policy};
+use trireme_node_lifecycle::confinement::labels::{self, Categories, Label, Policy};
 
 const CONFIG: &str = "/etc/selinux/config";
 /// Where a policy for containers that is installed beside the machine's has its labels.

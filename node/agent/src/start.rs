@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use trireme_container::{ContainerError, Exit};
 use trireme_image::Image;
-use trireme_node_decide::{EventRecord, EventType, ImageOutcome, Report, StartFailure, manifest};
+use trireme_node_lifecycle::{
+    EventRecord, EventType, ImageOutcome, Report, StartFailure, manifest,
+};
 
 /// How long a start waits for the list of services that its environment needs.
 const SERVICES_WAIT: Duration = Duration::from_secs(5);

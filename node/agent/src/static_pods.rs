@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::Value;
 use trireme_model::meta;
-use trireme_node_decide::{PodRuntime, manifest};
+use trireme_node_lifecycle::{PodRuntime, manifest};
 
 use crate::execute::later;
 use crate::manifests::Found;

@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use std::io;
 use std::path::{Path, PathBuf};
 use trireme_model::typed::{Typed, Written};
-use trireme_node_decide::PodRuntime;
+use trireme_node_lifecycle::PodRuntime;
 
 /// The directories of one pod.
 #[derive(Clone, Debug)]
@@ -174,7 +174,7 @@ pub(crate) fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()>
         std::fs::create_dir_all(parent)?;
     }
     let bytes = serde_json::to_vec(value).map_err(io::Error::other)?;
-    trireme_files::replace_soon(path, &bytes)
+    trireme_atomic_file::replace_soon(path, &bytes)
 }
 
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
-use trireme_node_decide::users::Ranges;
+use trireme_node_lifecycle::users::Ranges;
 
 use crate::config::AgentConfig;
 use crate::store::{self, PodDirectory, Record};

@@ -17,8 +17,8 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
-use trireme_node_decide::resize::{self, Allocation};
-use trireme_node_decide::{
+use trireme_node_lifecycle::resize::{self, Allocation};
+use trireme_node_lifecycle::{
     Action, EventRecord, Instance, PodRuntime, Report, VolumeState, containers, decide, manifest,
 };
 
@@ -292,7 +292,7 @@ impl Worker {
                     &mut probes.readiness,
                 ] {
                     let passing = track.passing;
-                    *track = trireme_node_decide::ProbeTrack {
+                    *track = trireme_node_lifecycle::ProbeTrack {
                         passing,
                         ..Default::default()
                     };

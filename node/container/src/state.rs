@@ -80,8 +80,8 @@ pub(crate) fn write_json<T: Serialize>(
 ) -> Result<(), ContainerError> {
     let bytes = serde_json::to_vec(value).map_err(|e| ContainerError::io("encode", path, e))?;
     let written = match durable {
-        true => trireme_files::replace(path, &bytes),
-        false => trireme_files::replace_soon(path, &bytes),
+        true => trireme_atomic_file::replace(path, &bytes),
+        false => trireme_atomic_file::replace_soon(path, &bytes),
     };
     written.map_err(|e| ContainerError::io("write", path, e))
 }

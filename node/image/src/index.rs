@@ -133,7 +133,7 @@ impl IndexFile {
         if seen.stamp.is_some() && new == text(&seen.index)? {
             return Ok(changed);
         }
-        trireme_files::replace(&path, &new).map_err(|e| ImageError::io("write", &path, e))?;
+        trireme_atomic_file::replace(&path, &new).map_err(|e| ImageError::io("write", &path, e))?;
         *seen = Seen {
             stamp: stamp(&path)?,
             index: next,

@@ -278,7 +278,7 @@ fn dump(shared: &Shared) -> Value {
             .cloned()
             .unwrap_or_default()
     };
-    let origin = |origin: &Option<trireme_proxy_decide::config::Origin>| {
+    let origin = |origin: &Option<trireme_proxy_core::config::Origin>| {
         origin.as_ref().map(|origin| origin.path().to_owned())
     };
     let clusters: Vec<Value> = snapshot

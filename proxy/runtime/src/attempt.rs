@@ -9,11 +9,11 @@ use std::task::{Context, Poll};
 
 use bytes::BytesMut;
 use http::{HeaderName, HeaderValue, StatusCode};
-use trireme_proxy_decide::config::Scheme;
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::headers::Headers;
-use trireme_proxy_decide::retry::Broken;
-use trireme_proxy_decide::upstream::{ClusterState, Lease as Place};
+use trireme_proxy_core::config::Scheme;
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::headers::Headers;
+use trireme_proxy_core::retry::Broken;
+use trireme_proxy_core::upstream::{ClusterState, Lease as Place};
 
 use crate::body::Body;
 use crate::h1::client::{self, SendError};

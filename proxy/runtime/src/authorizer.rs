@@ -12,12 +12,12 @@ use http::header::{
     WWW_AUTHENTICATE,
 };
 use http::{HeaderName, HeaderValue, StatusCode};
-use trireme_proxy_decide::config::{AppendAction, Authorizer, HttpAuthorizer, StringMatcher};
-use trireme_proxy_decide::exchange::{Authorization, Consent, HeaderEdit, ResponseHead};
-use trireme_proxy_decide::format::StreamFacts;
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::headers::Headers;
-use trireme_proxy_decide::route::matches_string;
+use trireme_proxy_core::config::{AppendAction, Authorizer, HttpAuthorizer, StringMatcher};
+use trireme_proxy_core::exchange::{Authorization, Consent, HeaderEdit, ResponseHead};
+use trireme_proxy_core::format::StreamFacts;
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::headers::Headers;
+use trireme_proxy_core::route::matches_string;
 use trireme_xds::pb::envoy::config::core::v3 as core;
 use trireme_xds::pb::envoy::service::auth::v3::attribute_context::{HttpRequest, Peer, Request};
 use trireme_xds::pb::envoy::service::auth::v3::check_response::HttpResponse;

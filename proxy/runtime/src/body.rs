@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use http::StatusCode;
 use http_body::{Frame, SizeHint};
-use trireme_proxy_decide::headers::Headers;
+use trireme_proxy_core::headers::Headers;
 
 use crate::h1::{BodyError, client, server};
 use crate::h2;

@@ -9,11 +9,11 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE, TE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use http_body::Body as _;
 use prost::Message;
-use trireme_proxy_decide::balance::Choice;
-use trireme_proxy_decide::config::{Callee, HttpProtocol, Priority, Scheme};
-use trireme_proxy_decide::exchange::ResponseHead;
-use trireme_proxy_decide::format::StreamFacts;
-use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_core::balance::Choice;
+use trireme_proxy_core::config::{Callee, HttpProtocol, Priority, Scheme};
+use trireme_proxy_core::exchange::ResponseHead;
+use trireme_proxy_core::format::StreamFacts;
+use trireme_proxy_core::head::RequestHead;
 use trireme_xds::pb::envoy::config::core::v3::HeaderValue as Header;
 
 use crate::attempt::{Attempt, Failure, Progress};

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use trireme_proxy_decide::config::{Cidr, FilterChain, Listener, SourceType};
+use trireme_proxy_core::config::{Cidr, FilterChain, Listener, SourceType};
 
 /// What is known of a connection before a chain is chosen.
 #[derive(Clone, Debug)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Address, Cluster, ClusterKind, DnsFamily, Endpoint, Endpoints, LocalityEndpoints,
 };
 

@@ -11,16 +11,16 @@ use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_LENGTH, DATE, HOST, UPGRADE};
 use http::{HeaderName, HeaderValue, Method};
 use http_body::{Body as _, Frame, SizeHint};
-use trireme_proxy_decide::Nanos;
-use trireme_proxy_decide::config::{Authorizer, HttpProtocol};
-use trireme_proxy_decide::exchange::{
+use trireme_proxy_core::Nanos;
+use trireme_proxy_core::config::{Authorizer, HttpProtocol};
+use trireme_proxy_core::exchange::{
     Attempt as Wanted, Authorization, Context, Effect, Event, Exchange, Mirrored,
     Protocol as Spoken, Reply as Local, ResponseHead,
 };
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::headers::Headers;
-use trireme_proxy_decide::retry::Broken;
-use trireme_proxy_decide::upstream::Live;
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::headers::Headers;
+use trireme_proxy_core::retry::Broken;
+use trireme_proxy_core::upstream::Live;
 
 use crate::attempt::{Attempt, Failure, Progress, Received};
 use crate::authorizer::{self, Shown};

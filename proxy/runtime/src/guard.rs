@@ -3,12 +3,12 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use trireme_proxy_decide::access::{self, Asking, Verdict};
-use trireme_proxy_decide::config::{Filter, FilterChain, Guard};
-use trireme_proxy_decide::exchange::Authorization;
-use trireme_proxy_decide::format::StreamFacts;
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::metadata::Metadata;
+use trireme_proxy_core::access::{self, Asking, Verdict};
+use trireme_proxy_core::config::{Filter, FilterChain, Guard};
+use trireme_proxy_core::exchange::Authorization;
+use trireme_proxy_core::format::StreamFacts;
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::metadata::Metadata;
 
 use crate::authorizer;
 use crate::listener::Downstream;

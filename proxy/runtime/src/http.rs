@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use http::{HeaderValue, StatusCode};
 use tokio::time::Instant;
-use trireme_proxy_decide::Nanos;
-use trireme_proxy_decide::access::Verdict;
-use trireme_proxy_decide::config::{Codec, HttpConnectionManager, TrafficDirection};
-use trireme_proxy_decide::exchange::{Authorization, Connection, Exchange, Protocol as Spoken};
-use trireme_proxy_decide::flags::Flags;
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::headers::Headers;
+use trireme_proxy_core::Nanos;
+use trireme_proxy_core::access::Verdict;
+use trireme_proxy_core::config::{Codec, HttpConnectionManager, TrafficDirection};
+use trireme_proxy_core::exchange::{Authorization, Connection, Exchange, Protocol as Spoken};
+use trireme_proxy_core::flags::Flags;
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::headers::Headers;
 
 use crate::deadline::Deadline;
 use crate::exchange::{PEER_METADATA, handle, head_of};
@@ -423,7 +423,7 @@ fn refused(http: &HttpConnection, error: &head::HeadError, begin: Instant) {
         http.stats.add(HttpStat::RequestTooLarge);
     }
     let text = error.to_string();
-    let facts = trireme_proxy_decide::format::StreamFacts {
+    let facts = trireme_proxy_core::format::StreamFacts {
         response_code: Some(status.as_u16()),
         response_code_details: Some(&text),
         flags: Flags::DOWNSTREAM_PROTOCOL_ERROR,
@@ -434,7 +434,7 @@ fn refused(http: &HttpConnection, error: &head::HeadError, begin: Instant) {
         downstream_direct_remote_address: Some(http.downstream.peer),
         downstream_local_address: Some(http.downstream.destination),
         connection_id: Some(http.downstream.id),
-        ..trireme_proxy_decide::format::StreamFacts::default()
+        ..trireme_proxy_core::format::StreamFacts::default()
     };
     http.worker
         .access_log

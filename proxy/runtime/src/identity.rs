@@ -10,7 +10,7 @@ use std::time::Duration;
 use rustls::pki_types::CertificateDer;
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use trireme_proxy_decide::format::strftime;
+use trireme_proxy_core::format::strftime;
 use x509_parser::parse_x509_certificate;
 
 use crate::peer;
@@ -110,7 +110,7 @@ pub async fn write_files(shared: Arc<Shared>, directory: PathBuf) {
             ("cert-chain.pem", &identity.own.certificate_chain),
         ] {
             let file = directory.join(name);
-            if let Err(error) = trireme_files::replace_soon(&file, content) {
+            if let Err(error) = trireme_atomic_file::replace_soon(&file, content) {
                 tracing::warn!(%error, file = %file.display(), "a certificate cannot be written to OUTPUT_CERTS");
             }
         }

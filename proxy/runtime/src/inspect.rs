@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use trireme_proxy_decide::config::Listener;
+use trireme_proxy_core::config::Listener;
 
 use crate::client_hello::{self, ClientHello, Peeked};
 use crate::detect::{self, Detected};

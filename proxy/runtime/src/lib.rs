@@ -1,7 +1,7 @@
 //! The proxy: sidecar, gateway, a node's proxy and forward proxy in one program.
 //!
 //! In come connections (redirected ones, or to a gateway's ports) and configuration (xDS, or a static snapshot); out
-//! go connections to the endpoints that `proxy/decide` chose, telemetry and logs. Every decision is taken there; here
+//! go connections to the endpoints that `proxy/core` chose, telemetry and logs. Every decision is taken there; here
 //! it is carried out.
 //!
 //! Invariants: a worker is one thread and shares nothing mutable with the others but the decisions' state; a

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio_util::sync::CancellationToken;
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     ClientCertDetails, Filter, FilterChain, Listener, MetricOverride, Snapshot, TrafficDirection,
 };
-use trireme_proxy_decide::exchange::PeerCertificate;
-use trireme_proxy_decide::planted::{self, Bug};
+use trireme_proxy_core::exchange::PeerCertificate;
+use trireme_proxy_core::planted::{self, Bug};
 
 use crate::chain;
 use crate::drain::Drain;

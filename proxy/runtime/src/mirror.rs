@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::Body as _;
-use trireme_proxy_decide::config::{HttpProtocol, Priority};
-use trireme_proxy_decide::exchange::{Mirrored, Protocol};
-use trireme_proxy_decide::outlier::Outcome;
+use trireme_proxy_core::config::{HttpProtocol, Priority};
+use trireme_proxy_core::exchange::{Mirrored, Protocol};
+use trireme_proxy_core::outlier::Outcome;
 
 use crate::attempt::{Attempt, Failure, Progress};
 use crate::body::Body;

@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use trireme_proxy_decide::config::TcpKeepalive;
+use trireme_proxy_core::config::TcpKeepalive;
 
 mod marked;
 pub(crate) mod outbox;

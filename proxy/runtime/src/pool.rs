@@ -18,9 +18,9 @@ use thiserror::Error;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use trireme_proxy_decide::config::{Http2Options, Priority, TcpKeepalive};
-use trireme_proxy_decide::planted::{self, Bug};
-use trireme_proxy_decide::upstream::{
+use trireme_proxy_core::config::{Http2Options, Priority, TcpKeepalive};
+use trireme_proxy_core::planted::{self, Bug};
+use trireme_proxy_core::upstream::{
     self, Admission, ClusterState, Connection, Host, Lease as Place, PoolView,
     Waiting as WaitingLimit,
 };

@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
-use trireme_proxy_decide::config::Callee;
-use trireme_proxy_decide::exchange::{RateLimitAnswer, RateLimitQuestion};
-use trireme_proxy_decide::format::StreamFacts;
-use trireme_proxy_decide::headers::Headers;
+use trireme_proxy_core::config::Callee;
+use trireme_proxy_core::exchange::{RateLimitAnswer, RateLimitQuestion};
+use trireme_proxy_core::format::StreamFacts;
+use trireme_proxy_core::headers::Headers;
 use trireme_xds::pb::envoy::config::core::v3::HeaderValue as Header;
 use trireme_xds::pb::envoy::extensions::common::ratelimit::v3::{
     RateLimitDescriptor, rate_limit_descriptor::Entry,

@@ -10,10 +10,10 @@ use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use trireme_proxy_decide::Nanos;
-use trireme_proxy_decide::config::{Cluster, Endpoints, Snapshot, Update};
-use trireme_proxy_decide::fault::ActiveFaults;
-use trireme_proxy_decide::upstream::Live;
+use trireme_proxy_core::Nanos;
+use trireme_proxy_core::config::{Cluster, Endpoints, Snapshot, Update};
+use trireme_proxy_core::fault::ActiveFaults;
+use trireme_proxy_core::upstream::Live;
 use trireme_xds::Kind;
 
 use crate::telemetry::istio::{Labels, Metrics, Peer, Series};

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trireme_proxy_decide::balance::Choice;
-use trireme_proxy_decide::breaker::{Resource, Token};
-use trireme_proxy_decide::config::{HashSource, Priority, TcpProxy, TrafficDirection};
-use trireme_proxy_decide::flags::Flags;
-use trireme_proxy_decide::format::StreamFacts;
-use trireme_proxy_decide::outlier;
-use trireme_proxy_decide::upstream::{self, ClusterState, Host, OpenConnection};
+use trireme_proxy_core::balance::Choice;
+use trireme_proxy_core::breaker::{Resource, Token};
+use trireme_proxy_core::config::{HashSource, Priority, TcpProxy, TrafficDirection};
+use trireme_proxy_core::flags::Flags;
+use trireme_proxy_core::format::StreamFacts;
+use trireme_proxy_core::outlier;
+use trireme_proxy_core::upstream::{self, ClusterState, Host, OpenConnection};
 
 use crate::h1::Transport;
 use crate::listener::Downstream;

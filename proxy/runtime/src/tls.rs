@@ -17,7 +17,7 @@ use rustls::{
     ServerConfig, SignatureScheme,
 };
 use thiserror::Error;
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     DownstreamTls, SecretSource, StringMatch, StringMatcher, UpstreamTls, ValidationContext,
 };
 

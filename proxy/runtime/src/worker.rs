@@ -13,11 +13,11 @@ use std::time::Duration;
 use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tokio::time::Instant;
-use trireme_proxy_decide::Nanos;
-use trireme_proxy_decide::config::{Cluster, DownstreamTls, Priority, UpstreamBind, UpstreamTls};
-use trireme_proxy_decide::flags::Flags;
-use trireme_proxy_decide::format::StreamFacts;
-use trireme_proxy_decide::upstream::{ClusterState, Host, Live};
+use trireme_proxy_core::Nanos;
+use trireme_proxy_core::config::{Cluster, DownstreamTls, Priority, UpstreamBind, UpstreamTls};
+use trireme_proxy_core::flags::Flags;
+use trireme_proxy_core::format::StreamFacts;
+use trireme_proxy_core::upstream::{ClusterState, Host, Live};
 use trireme_xds::metadata::IDENTITY;
 
 use crate::drain::Drain;
@@ -98,7 +98,7 @@ pub struct ClusterFacts {
     pub stats: Arc<ClusterStats>,
     /// The service that it stands for.
     pub service: Option<Arc<Service>>,
-    key: Arc<trireme_proxy_decide::upstream::ClusterStats>,
+    key: Arc<trireme_proxy_core::upstream::ClusterStats>,
 }
 
 /// One worker.

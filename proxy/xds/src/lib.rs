@@ -2,7 +2,7 @@
 //! proxy's configuration.
 //!
 //! In: protobuf messages of Envoy's API v3, as our own control plane, an istiod or a test writes
-//! them. Out: parsed parts of a [`trireme_proxy_decide::config`] snapshot, or an error that
+//! them. Out: parsed parts of a [`trireme_proxy_core::config`] snapshot, or an error that
 //! names the resource, the field and, where metadata tells, the Kubernetes object that caused it;
 //! that text is what a proxy sends back as its NACK.
 //!
@@ -10,7 +10,7 @@
 //! digests of content and are the same on every server. A field that we do not honour and that
 //! would change behaviour is refused; one that is ignored stands in [`parse::IGNORED`] with the reason.
 //!
-//! Not here: streams and sockets (server/xds serves, proxy/run subscribes), and the choice of what
+//! Not here: streams and sockets (server/xds serves, proxy/runtime subscribes), and the choice of what
 //! a workload gets (server/mesh).
 
 mod canonical;

@@ -32,7 +32,7 @@ mod value;
 use std::sync::Arc;
 
 use prost::{Message, Name};
-use trireme_proxy_decide::config;
+use trireme_proxy_core::config;
 
 use crate::pb::envoy::config::cluster::v3::Cluster;
 use crate::pb::envoy::config::endpoint::v3::ClusterLoadAssignment;

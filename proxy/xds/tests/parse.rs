@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     self, ClusterKind, ClusterSpecifier, EndpointHealth, FaultAbort, FaultDelay, Filter, Fraction,
     HttpFilter, HttpProtocol, LbPolicy, LocalityLb, PathMatch, RetryOn, RouteAction, RouteSource,
 };

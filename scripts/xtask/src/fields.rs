@@ -6,11 +6,11 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 /// The types of all served kinds: a type, then its fields with their numbers, indented.
-const TYPES: &str = "model/src/schema/types.txt";
+const TYPES: &str = "lib/model/src/schema/types.txt";
 /// A reason, then the types and fields that it excuses, indented; `*` is every field.
-const UNREAD: &str = "xtask/unread.txt";
+const UNREAD: &str = "scripts/xtask/unread.txt";
 /// Whose code does what objects ask for. The model itself names every field.
-const READERS: &[&str] = &["server", "node", "client", "cli", "proxy"];
+const READERS: &[&str] = &["server", "node", "lib/client", "cli", "proxy"];
 
 type Fields = BTreeMap<String, BTreeSet<String>>;
 

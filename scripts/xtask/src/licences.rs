@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn rules_are_those_of_the_file() {
-        let rules = Rules::of(include_str!("../../deny.toml")).unwrap();
+        let rules = Rules::of(include_str!("../../../deny.toml")).unwrap();
         assert!(rules.allowed.contains(&"MIT".to_owned()));
         assert!(
             rules

@@ -16,20 +16,20 @@ use anyhow::{Context, Result, bail};
 
 /// Crates that decide and never act (DESIGN: "pure").
 const PURE: &[&str] = &[
-    "instead/criu",
-    "instead/display",
-    "instead/histogram",
-    "pattern",
-    "yaml",
-    "model",
+    "lib/patches/rust-criu",
+    "lib/patches/display-more",
+    "lib/patches/base2histogram",
+    "lib/re2",
+    "lib/yaml",
+    "lib/model",
     "server/state",
-    "server/decide",
-    "server/fairness",
-    "server/reference",
-    "node/decide",
-    "check",
-    "proxy/decide",
-    "xds",
+    "server/controllers",
+    "server/flowcontrol",
+    "simulation/reference-model",
+    "node/lifecycle",
+    "tests/checkers",
+    "proxy/core",
+    "proxy/xds",
     "server/mesh",
 ];
 
@@ -64,21 +64,21 @@ const RANK: &[(&str, u8)] = &[
     ("bindgen", 1),
     ("display-more", 1),
     ("rust-criu", 1),
-    ("trireme-pattern", 0),
+    ("trireme-re2", 0),
     ("trireme-yaml", 0),
     ("trireme-model", 1),
     ("trireme-proto", 1),
     ("trireme-check", 1),
     ("trireme-identity", 1),
-    ("trireme-files", 1),
-    ("folder-driver", 2),
+    ("trireme-atomic-file", 1),
+    ("csi-driver", 2),
     ("trireme-state", 2),
-    ("trireme-decide", 2),
-    ("trireme-fairness", 2),
-    ("trireme-proxy-decide", 2),
-    ("trireme-node-decide", 2),
+    ("trireme-controllers", 2),
+    ("trireme-flowcontrol", 2),
+    ("trireme-proxy-core", 2),
+    ("trireme-node-lifecycle", 2),
     ("trireme-envoy", 2),
-    ("trireme-reference", 3),
+    ("trireme-reference-model", 3),
     ("trireme-xds", 3),
     ("trireme-client", 3),
     ("trireme-raft", 3),
@@ -97,7 +97,7 @@ const RANK: &[(&str, u8)] = &[
     ("simulation", 8),
     ("bench", 8),
     ("e2e", 8),
-    ("oracle", 8),
+    ("envoy-parity", 8),
     ("jepsen", 9),
     ("trireme-fuzz", 8),
     ("configmaps", 4),
@@ -115,7 +115,8 @@ fn main() -> Result<ExitCode> {
     // As it runs, not as it was built: a target directory may have served another checkout.
     let manifest = std::env::var_os("CARGO_MANIFEST_DIR").context("run it by `cargo run`")?;
     let root = Path::new(&manifest)
-        .parent()
+        .ancestors()
+        .nth(2)
         .context("the workspace's folder")?;
     let mut findings = Vec::new();
     let task = std::env::args().nth(1);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
-use trireme_fairness::Mark;
+use trireme_flowcontrol::Mark;
 use trireme_model::kinds::{self, Kinds};
 use trireme_model::schema::{self, FieldValidation};
 use trireme_model::status::Status;

@@ -1,5 +1,5 @@
 //! Whose request is next: priority and fairness, as the FlowSchemas and PriorityLevelConfigurations say that this server's
-//! replica has. The crate `trireme-fairness` decides, here requests wait.
+//! replica has. The crate `trireme-flowcontrol` decides, here requests wait.
 
 mod objects;
 mod report;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-use trireme_fairness::{Configuration, Fairness, Mark, Request, Target, Ticket};
+use trireme_flowcontrol::{Configuration, Fairness, Mark, Request, Target, Ticket};
 
 use trireme_model::status::Status;
 use trireme_state::{Event, Revision};
@@ -217,9 +217,9 @@ impl Turns {
             ticket: Some(ticket),
         };
         let (turn, waits) = match arrived.turn {
-            trireme_fairness::Turn::Begins(ticket) => (Ok(turn(ticket)), false),
-            trireme_fairness::Turn::Waits(ticket) => (Ok(turn(ticket)), true),
-            trireme_fairness::Turn::Refused {
+            trireme_flowcontrol::Turn::Begins(ticket) => (Ok(turn(ticket)), false),
+            trireme_flowcontrol::Turn::Waits(ticket) => (Ok(turn(ticket)), true),
+            trireme_flowcontrol::Turn::Refused {
                 retry_after_seconds,
             } => (Err(retry_after_seconds), false),
         };

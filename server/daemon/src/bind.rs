@@ -2,7 +2,7 @@
 
 use futures_util::StreamExt;
 use trireme_client::{Client, Error, EventRecorder, v1};
-use trireme_decide::{Action, Intent};
+use trireme_controllers::{Action, Intent};
 use trireme_model::kinds::Kinds;
 
 use crate::execute::{Failure, Outcome, carry_out, conclude};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use trireme_decide::{Action, Plan};
+use trireme_controllers::{Action, Plan};
 use trireme_identity::{Authority, Request};
 use trireme_model::certificates::{Asked, refusal};
 use trireme_model::kinds;
@@ -84,7 +84,7 @@ mod tests {
             "request": STANDARD.encode(pem), "signerName": "kubernetes.io/kube-apiserver-client",
             "usages": [usage]}, "status": {"conditions": [{"type": "Approved", "status": "True"}]}});
         let mut plan = Plan::default();
-        plan.intents.push(trireme_decide::Intent {
+        plan.intents.push(trireme_controllers::Intent {
             controller: "test",
             reason: String::new(),
             action: Action::Certify { request },

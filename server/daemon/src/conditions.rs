@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trireme_client::{Client, EventRecorder};
-use trireme_decide::EventRecord;
+use trireme_controllers::EventRecord;
 use trireme_mesh::conditions::{CONTROLLER, plan, warnings};
 use trireme_model::kinds::Kinds;
 use trireme_xds_server::MeshSource;

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trireme_api::Api;
 use trireme_client::{Client, EventRecorder};
-use trireme_decide::{
+use trireme_controllers::{
     Action, Change, Configuration, Controller, Intent, ObjectKey, Plan, View, schedule,
 };
 use trireme_identity::Authority;
@@ -106,7 +106,7 @@ pub(crate) fn resume_panic<T>(joined: Result<T, JoinError>) -> Option<T> {
 
 impl Control {
     fn new(client: Client, recorder: EventRecorder, configuration: &Configuration) -> Control {
-        let controllers = trireme_decide::controllers(configuration);
+        let controllers = trireme_controllers::controllers(configuration);
         Control {
             scheduler: controllers.len(),
             bindings: VecDeque::new(),

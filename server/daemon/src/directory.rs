@@ -140,7 +140,7 @@ impl Directory {
 
     /// Replaces a file whole: written beside it, synced, renamed; mode 0600.
     pub fn write(&self, name: &str, text: &str) -> Result<(), DirectoryError> {
-        trireme_files::replace(&self.root.join(name), text.as_bytes())
+        trireme_atomic_file::replace(&self.root.join(name), text.as_bytes())
             .map_err(|cause| self.error("writing", name, cause))
     }
 

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use trireme_client::{Event, EventRecorder};
-use trireme_decide::{EventKind, EventRecord};
+use trireme_controllers::{EventKind, EventRecord};
 
 /// Leaves a decision's event to be written. `at` is when carrying it out began: what follows from it, such as a
 /// node's starting the pod that was bound, has later events then.

@@ -3,7 +3,7 @@
 use futures_util::StreamExt;
 use serde_json::json;
 use trireme_client::{Client, DeleteOptions, Error, EventRecorder, ListOptions, PatchType};
-use trireme_decide::{Absent, Action, Intent, Plan};
+use trireme_controllers::{Absent, Action, Intent, Plan};
 use trireme_model::kinds::{self, Kind, Kinds};
 use trireme_model::meta;
 use trireme_state::Revision;

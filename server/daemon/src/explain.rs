@@ -3,11 +3,11 @@
 use http::{HeaderName, HeaderValue, Method, Uri};
 use serde_json::json;
 use tonic::Status;
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_mesh::explain::{Explanation, Request, route};
 use trireme_mesh::{Mesh, Workload};
 use trireme_proto::v1::{ExplainRouteReply, ExplainRouteRequest};
-use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_core::head::RequestHead;
 use trireme_xds_server::MeshSource;
 
 pub fn explain(

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::time::Instant;
-use trireme_decide::{ObjectKey, View};
+use trireme_controllers::{ObjectKey, View};
 use trireme_model::kinds::{Kind, Kinds};
 use trireme_raft::{Replica, Watch};
 use trireme_state::{Event, KeyValue, Revision};
@@ -152,7 +152,7 @@ fn kind_of(kinds: &BTreeMap<String, Kind>, key: &[u8]) -> Option<Kind> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use trireme_decide::Change;
+    use trireme_controllers::Change;
     use trireme_model::kinds::{CONFIG_MAP, LEASE};
     use trireme_state::{Command, Operation, Txn};
 

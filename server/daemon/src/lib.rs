@@ -7,7 +7,7 @@
 //! of I5: an intent carries its precondition, and a key is not decided again until the view has
 //! seen the writes that its last decision made.
 //!
-//! Deliberately not here: what to do (server/decide), what an object means (model), how entries are
+//! Deliberately not here: what to do (server/controllers), what an object means (model), how entries are
 //! replicated (server/raft).
 
 mod api_endpoints;

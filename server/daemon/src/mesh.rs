@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Extensions, Status};
 use trireme_api::{Api, Identity, MeshToken};
-use trireme_decide::{Change, ObjectKey};
+use trireme_controllers::{Change, ObjectKey};
 use trireme_mesh::Mesh;
 use trireme_model::istio::host_ownership::{CLAIMING_KINDS, CREATE_REVISION_ANNOTATION};
 use trireme_model::kinds::Kind;

@@ -553,11 +553,11 @@ async fn lead(
     }
     let (recorder, writer) = trireme_client::events(client.clone(), &identity.name);
     let ca_pem = authority.certificate_pem().to_owned();
-    let configuration = trireme_decide::Configuration {
+    let configuration = trireme_controllers::Configuration {
         ca_pem: ca_pem.clone(),
         cluster_cidr: identity.cluster_cidr.clone(),
         ipv6: identity.ipv6.parse().ok(),
-        ..trireme_decide::Configuration::default()
+        ..trireme_controllers::Configuration::default()
     };
     let writing = ended.clone();
     tokio::join!(

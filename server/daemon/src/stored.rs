@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use serde_json::Value;
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::kinds::Kind;
 use trireme_model::meta;
 use trireme_raft::{Replica, Watch};

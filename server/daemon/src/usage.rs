@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use trireme_api::Api;
 use trireme_client::{Client, ListOptions};
-use trireme_decide::{Answer, ObjectKey, PodUsage, Question, View, metric_questions};
+use trireme_controllers::{Answer, ObjectKey, PodUsage, Question, View, metric_questions};
 use trireme_model::quantity::Quantity;
 use trireme_model::{kinds, meta};
 

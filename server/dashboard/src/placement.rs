@@ -2,8 +2,8 @@
 
 use trireme_api::{Api, Identity};
 use trireme_client::ListOptions;
-use trireme_decide::schedule::{self, Explanation};
-use trireme_decide::{Change, ObjectKey, View};
+use trireme_controllers::schedule::{self, Explanation};
+use trireme_controllers::{Change, ObjectKey, View};
 use trireme_model::kinds::{CONFIG_MAP, POD};
 use trireme_model::scheduler;
 use trireme_model::status::Status;

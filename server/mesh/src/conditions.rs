@@ -13,7 +13,7 @@ mod status;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 
 use crate::host;
 use crate::mesh::Mesh;

@@ -133,7 +133,7 @@ fn of_entry(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
         });
     }
     if !service.selector.is_empty() {
-        let from = trireme_decide::ObjectKey::new(service.namespace.clone(), String::new());
+        let from = trireme_controllers::ObjectKey::new(service.namespace.clone(), String::new());
         let in_namespace = view.pods.range(from..);
         let in_namespace = in_namespace.take_while(|(key, _)| key.namespace == service.namespace);
         let pods = in_namespace.map(|(_, pod)| pod);
@@ -156,7 +156,7 @@ fn of_entry(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
 }
 
 fn of_workload_entries(view: &View, service: &Service, port: &Port, found: &mut Vec<Endpoint>) {
-    let from = trireme_decide::ObjectKey::new(service.namespace.clone(), String::new());
+    let from = trireme_controllers::ObjectKey::new(service.namespace.clone(), String::new());
     let in_namespace = view.workload_entries.range(from..);
     for (key, entry) in in_namespace.take_while(|(key, _)| key.namespace == service.namespace) {
         if !selects(&service.selector, &entry.spec.labels) {

@@ -1,7 +1,7 @@
 //! What a request would meet, step by step, each with the object that is to thank for it.
 //!
 //! Configuration is made and read back as the workload's proxy would read it, and the route is found by the proxy's own
-//! decision (`trireme_proxy_decide::route`), so that this cannot say anything else than what happens.
+//! decision (`trireme_proxy_core::route`), so that this cannot say anything else than what happens.
 
 mod access;
 mod arrival;
@@ -11,8 +11,8 @@ mod entry;
 use std::fmt;
 use std::sync::Arc;
 
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::route::{self as decide, Lookup, Place};
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::route::{self as decide, Lookup, Place};
 use trireme_xds::parse;
 
 use crate::Kind;

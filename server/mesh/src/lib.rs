@@ -14,7 +14,7 @@
 //! - every route, cluster and virtual host that an object caused names it in its metadata.
 //!
 //! Not here, on purpose: streams, subscriptions and acknowledgements (server/xds), reading configuration back (xds),
-//! what a proxy does with it (proxy/decide), making certificates, fetching keys.
+//! what a proxy does with it (proxy/core), making certificates, fetching keys.
 
 mod access_log;
 mod assignment;
@@ -64,7 +64,7 @@ pub use resource::{Resource, Subscription};
 pub use scope::Scope;
 pub use sight::Sight;
 pub use stale::{Affected, Stale, Types};
-pub use trireme_decide::{Change, ObjectKey};
+pub use trireme_controllers::{Change, ObjectKey};
 pub use trireme_xds::Kind;
 pub use view::{AUTHORITY_SECRET, Authority, BROUGHT_SECRET, IN_USE, MeshError, View};
 pub use workload::{Role, Workload};

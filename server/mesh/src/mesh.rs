@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use trireme_decide::{Change, ObjectKey};
+use trireme_controllers::{Change, ObjectKey};
 use trireme_model::kinds::Kind as ObjectKind;
 use trireme_xds::Kind;
 use trireme_xds::node::NodeIdError;

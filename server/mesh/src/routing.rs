@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::istio::{self, HttpMatchRequest, HttpRoute};
 
 use crate::host;

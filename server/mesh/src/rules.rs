@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::istio::{PortTrafficPolicy, Subset, TrafficPolicy};
 
 use crate::host;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::istio;
 
 use crate::family::Family;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_xds::Kind;
 
 use crate::sight::Sight;

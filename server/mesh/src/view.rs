@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1 as discovery;
 use k8s_openapi::api::networking::v1 as networking;
 use serde_json::Value;
-use trireme_decide::{Change, ObjectKey};
+use trireme_controllers::{Change, ObjectKey};
 use trireme_model::ingress::classes::Classes;
 use trireme_model::istio::{former, gateway_api};
 use trireme_model::kinds::{self, Kind};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_xds::node::NodeIdError;
 use trireme_xds::pb::envoy::config::core::v3::Node;
 use trireme_xds::{NodeId, NodeType};

@@ -6,7 +6,7 @@ mod support;
 use jiff::Timestamp;
 use serde_json::json;
 use support::{apply, documents, mesh};
-use trireme_decide::Action;
+use trireme_controllers::Action;
 use trireme_mesh::conditions::{due, findings, plan};
 
 const BASE: &str = include_str!("golden/base.yaml");

@@ -5,7 +5,7 @@ mod support;
 use http::{HeaderName, HeaderValue};
 use support::{mesh, workload};
 use trireme_mesh::explain::{Request, route};
-use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_core::head::RequestHead;
 
 const BASE: &str = include_str!("golden/base.yaml");
 const OBJECTS: &str = "

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use support::{KINDS, apply, documents, mesh, workload};
 use trireme_mesh::mutual::{Mode, mode};
 use trireme_mesh::{Kind, Mesh, Subscription};
-use trireme_proxy_decide::config::{Filter, FilterChain};
+use trireme_proxy_core::config::{Filter, FilterChain};
 use trireme_xds::parse::{self, Parsed};
 
 const BASE: &str = include_str!("golden/base.yaml");

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use trireme_reference::store::Naive;
+use trireme_reference_model::store::Naive;
 use trireme_state::{
     Command, Compare, MemoryView, Operation, OperationResult, Reply, Transition, Txn, apply,
     digest, meta,

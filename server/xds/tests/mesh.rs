@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 use trireme_mesh::{Change, Mesh, ObjectKey, Subscription};
 use trireme_model::kinds;
-use trireme_proxy_decide::config::{ClusterKind, Filter, RouteSource};
+use trireme_proxy_core::config::{ClusterKind, Filter, RouteSource};
 use trireme_xds::pb::envoy::config::core::v3::Node;
 use trireme_xds::{Kind, parse};
 use trireme_xds_server::session::Protocol;

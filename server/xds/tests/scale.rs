@@ -86,7 +86,7 @@ fn virtual_service(weight: u32) -> Value {
 }
 
 fn refers(resource: &Resource) -> Vec<String> {
-    use trireme_proxy_decide::config::{ClusterKind, Filter, RouteSource};
+    use trireme_proxy_core::config::{ClusterKind, Filter, RouteSource};
     match parse::resource(&resource.body).expect("valid") {
         parse::Parsed::Cluster(cluster) if cluster.kind == ClusterKind::Eds => {
             vec![cluster.endpoints_name().to_string()]

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
-use trireme_decide::{
+use trireme_controllers::{
     Action, Change, Configuration, Controller, Intent, ObjectKey, Plan, View, controllers, schedule,
 };
 use trireme_model::kinds::{self, Kind};

@@ -6,7 +6,7 @@
 //! - [`scenario`]: what a controller writes, as text beside it
 //!
 //! In: commands or a seed. Out: what should have been answered, or a cluster to look at after each step, and
-//! [`cluster::invariants`]. Shared by the tests of `server/state` and `server/decide` and by the simulator.
+//! [`cluster::invariants`]. Shared by the tests of `server/state` and `server/controllers` and by the simulator.
 //!
 //! Pure: no clock, no random source but the seed. A broken promise of the decisions panics, as an assertion does:
 //! nothing of the product depends on this crate.

@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 
 use jiff::SignedDuration;
 use serde_json::Value;
-use trireme_decide::{Action, Intent};
+use trireme_controllers::{Action, Intent};
 use trireme_model::kinds::{Kind, Kinds};
 use trireme_model::quantity::Quantity;
 use trireme_model::range::Ipv6;
@@ -170,7 +170,7 @@ impl Scenario {
                 ["delete", kind, name] => {
                     let kind = named(kind)?;
                     let object = self.object(&kind, name)?;
-                    let key = trireme_decide::ObjectKey::new(meta::namespace(&object), *name);
+                    let key = trireme_controllers::ObjectKey::new(meta::namespace(&object), *name);
                     self.world.delete(&kind, key, None, "Background")
                 }
                 ["wait", seconds] => {

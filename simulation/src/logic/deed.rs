@@ -1,10 +1,10 @@
 //! What users and machines do to a cluster.
 
 use serde_json::{Value, json};
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::kinds::{self, Kind, Kinds};
 use trireme_model::meta;
-use trireme_reference::cluster::{Refusal, World};
+use trireme_reference_model::cluster::{Refusal, World};
 
 /// Names of objects are those of the namespace `default`, or `NAMESPACE/NAME`.
 #[derive(Clone, Debug)]

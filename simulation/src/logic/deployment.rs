@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use trireme_check::budget::{leaves_enough, within_quota};
 use trireme_check::scale;
 use trireme_model::kinds;
-use trireme_reference::cluster::World;
+use trireme_reference_model::cluster::World;
 
 use super::deed::{CORES, Deed};
 use super::drive::{Pause, Workload, watch};

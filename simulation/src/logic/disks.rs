@@ -5,7 +5,7 @@ use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_check::storage::attached_once;
 use trireme_model::kinds;
-use trireme_reference::cluster::World;
+use trireme_reference_model::cluster::World;
 
 use super::deed::{CORES, Deed};
 use super::drive::{Pause, Workload, watch};

@@ -5,8 +5,8 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
 use trireme_model::kinds::Kind;
-use trireme_reference::cluster::invariants::{bound_once, not_overcommitted};
-use trireme_reference::cluster::{Machines, Task, World};
+use trireme_reference_model::cluster::invariants::{bound_once, not_overcommitted};
+use trireme_reference_model::cluster::{Machines, Task, World};
 
 use super::Tally;
 use super::deed::{Deed, add_node};

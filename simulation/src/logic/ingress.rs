@@ -4,11 +4,11 @@
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
-use trireme_decide::Change;
+use trireme_controllers::Change;
 use trireme_mesh::Mesh;
 use trireme_mesh::conditions::plan;
 use trireme_model::{kinds, meta};
-use trireme_reference::cluster::{Machines, World};
+use trireme_reference_model::cluster::{Machines, World};
 
 use super::Tally;
 use super::deed::{CORES, Deed, add_node};

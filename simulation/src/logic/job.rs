@@ -9,7 +9,7 @@ use trireme_check::completion::{
     Limits, Progress, Verdict, alone, counted_once, indexes_alone, is_final, one_a_time, within,
 };
 use trireme_model::{kinds, meta};
-use trireme_reference::cluster::{Task, World};
+use trireme_reference_model::cluster::{Task, World};
 
 use super::deed::{CORES, Deed};
 use super::drive::{Pause, Workload, watch};

@@ -7,7 +7,7 @@ use trireme_check::completion::{Progress, Verdict};
 use trireme_check::coverage::Place;
 use trireme_check::identity::{Member, Running};
 use trireme_model::{kinds, meta};
-use trireme_reference::cluster::{World, is_ready};
+use trireme_reference_model::cluster::{World, is_ready};
 
 const INDEX: &str = "apps.kubernetes.io/pod-index";
 const NODE_OF_DAEMON: &str = "/spec/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution/\

@@ -5,8 +5,8 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_model::{kinds, metallb};
-use trireme_reference::cluster::World;
-use trireme_reference::cluster::invariants::addresses_are_single;
+use trireme_reference_model::cluster::World;
+use trireme_reference_model::cluster::invariants::addresses_are_single;
 
 use super::deed::{CORES, Deed};
 use super::drive::{Pause, Workload, watch};

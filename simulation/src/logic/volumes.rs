@@ -6,7 +6,7 @@ use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_check::storage::{Binding, Owners, retained, stays_in_use};
 use trireme_model::{kinds, meta};
-use trireme_reference::cluster::{World, is_ready};
+use trireme_reference_model::cluster::{World, is_ready};
 
 use super::deed::{CORES, Deed};
 use super::drive::{Pause, Workload, watch};

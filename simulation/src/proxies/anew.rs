@@ -10,7 +10,7 @@ use trireme_check::durability::{self, Violation};
 use trireme_mesh::{Change, Mesh, Resource, Subscription};
 use trireme_model::{kinds, meta};
 use trireme_proxy::xds::Known;
-use trireme_proxy_decide::config::Snapshot;
+use trireme_proxy_core::config::Snapshot;
 use trireme_raft::Replica;
 use trireme_state::{KeyValue, RangeRequest};
 use trireme_xds::pb::envoy::config::core::v3::Node;

@@ -13,7 +13,7 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_mesh::{AUTHORITY_SECRET, IN_USE};
-use trireme_proxy_decide::planted::Bug;
+use trireme_proxy_core::planted::Bug;
 
 use super::objects::{self, NAMESPACE, PORT, SERVICE_ADDRESS, istio, object};
 use super::plan::{Plan, SERVERS};

@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use trireme_check::traffic::{Host, Outage, Sample, Taken};
-use trireme_proxy_decide::breaker::Resource;
-use trireme_proxy_decide::config::{Cluster, ClusterSpecifier, Priority, RouteAction, Snapshot};
-use trireme_proxy_decide::upstream::{ClusterState, Live};
+use trireme_proxy_core::breaker::Resource;
+use trireme_proxy_core::config::{Cluster, ClusterSpecifier, Priority, RouteAction, Snapshot};
+use trireme_proxy_core::upstream::{ClusterState, Live};
 
 use super::objects::{CLUSTERS, MAIN, cluster};
 use super::plan::{CONNECT_TIMEOUT_MS, ROUTE_TIMEOUT_MS};

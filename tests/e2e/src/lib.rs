@@ -1,6 +1,6 @@
 //! End-to-end tests: stock clients against clusters of real processes in real namespaces.
 //!
-//! Here are the parts that the tests in `tests/tests/` are made of: a cluster started by the product's
+//! Here are the parts that the tests in `tests/e2e/tests/` are made of: a cluster started by the product's
 //! own `trireme up`, stock kubectls, a real registry. Everything a test starts ends with the value that
 //! owns it, also when the test fails.
 

@@ -63,7 +63,7 @@ fn run(program: &str, arguments: &[&str]) -> Result<()> {
 
 /// What `make package` makes, of the programs that the tests run.
 pub fn package(directory: &Path) -> Result<PathBuf> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let output = Command::new(root.join("scripts/package.sh"))
         .arg(directory)
         .output()?;

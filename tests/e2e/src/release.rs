@@ -30,9 +30,9 @@ pub struct Stored {
 /// A file of the release, or `None` and a line that says what is not shown without it.
 pub fn find(commit: &str, name: &str, shows: &str) -> Option<PathBuf> {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let kept = tests.join("data/releases");
+    let kept = tests.join("../data/releases");
     let shared = std::env::var_os("TRIREME_RELEASES")
-        .map_or_else(|| tests.join("../../shared/releases"), PathBuf::from);
+        .map_or_else(|| tests.join("../../../shared/releases"), PathBuf::from);
     let places = [kept, shared].map(|folder| folder.join(commit).join(name));
     let found = places.iter().find(|path| path.exists()).cloned();
     if found.is_none() {

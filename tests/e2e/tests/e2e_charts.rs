@@ -12,7 +12,7 @@ use e2e::{Cluster, Kubectl, Registry, eventually, http};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const KUBECTL: &str = "1.37";
-const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/charts/shop");
+const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../charts/shop");
 const HOST: &str = "shop.example.com";
 /// What every call waits for, at most.
 const WAIT: [&str; 2] = ["--wait", "--timeout=120s"];

@@ -9,7 +9,7 @@ use e2e::cluster::trireme;
 use e2e::kubectl::peers;
 
 const KUBECTL: &str = "1.37";
-const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 /// What each of them prints.
 const SAID: &str = r#"tried: {"sky":"blue"}
 applied: {"sky":"blue"}
@@ -60,7 +60,7 @@ fn rust_and_python_speak_it() -> Result<()> {
         &config,
     )?;
     let mut python = Command::new(peers().join("grpc/bin/python"));
-    python.arg("examples/python/configmaps.py");
+    python.arg("docs/examples/python/configmaps.py");
     says(python.env("PYTHONPATH", "proto"), &config)
 }
 
@@ -79,6 +79,6 @@ fn go_speaks_it() -> Result<()> {
     run(protoc.args(["--proto_path=proto", "trireme/v1/resources.proto"]))?;
     let path = format!("{}:/usr/share/gocode", own.display());
     let mut go = Command::new("go");
-    go.args(["run", "examples/go/main.go"]);
+    go.args(["run", "docs/examples/go/main.go"]);
     says(go.env("GO111MODULE", "off").env("GOPATH", path), &config)
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 /// How long anything may take to come into force.
 const PATIENCE: Duration = Duration::from_secs(30);
-const SLIDE: &str = include_str!("../workshop/ingress.yaml");
+const SLIDE: &str = include_str!("../../manifests/ingress.yaml");
 const SHOP: &str = "shop.example.com";
 /// On port 80 with the Ingresses.
 const GATEWAY: &str = "

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use oracle::case::{self, Case, Observation, Stand};
-use oracle::differences;
-use oracle::place::Place;
-use oracle::proxy::{self, Proxy};
-use oracle::shape::Resources;
-use oracle::upstream::Upstreams;
+use envoy_parity::case::{self, Case, Observation, Stand};
+use envoy_parity::differences;
+use envoy_parity::place::Place;
+use envoy_parity::proxy::{self, Proxy};
+use envoy_parity::shape::Resources;
+use envoy_parity::upstream::Upstreams;
 use tokio::sync::Semaphore;
 
 /// Cases under way at once: enough to hide their waiting, few enough that times stay true on two cores.
@@ -67,7 +67,7 @@ fn our_proxy_does_what_envoy_does() -> Result<()> {
     let begin = Instant::now();
     let alone = std::env::var("TRIREME_ORACLE").is_ok_and(|which| which == "envoy");
     let wanted = std::env::var("TRIREME_ORACLE_CASES").unwrap_or_default();
-    let mut cases = oracle::cases::all();
+    let mut cases = envoy_parity::cases::all();
     ensure!(cases.len() >= LEAST_CASES, "only {} cases", cases.len());
     let verdicts = cases
         .iter()
@@ -86,7 +86,7 @@ fn our_proxy_does_what_envoy_does() -> Result<()> {
     // What times and chance decide can go astray beside so many others, on a busy machine. What is wrong is so again.
     if !doubted.is_empty() {
         println!("\nonce more, with new proxies and nothing beside:");
-        let mut cases = oracle::cases::all();
+        let mut cases = envoy_parity::cases::all();
         cases.retain(|case| {
             let same = |one: &&Outcome| (one.group, &one.name) == (case.group, &case.name);
             doubted

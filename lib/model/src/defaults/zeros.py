@@ -4,7 +4,7 @@
 Only Go's declarations say which they are. Run it again when the level of Kubernetes moves, with the folder that has the
 modules api, apimachinery, apiextensions-apiserver and kube-aggregator:
 
-    python3 model/src/defaults/zeros.py k8s.io > model/src/defaults/zeros.txt
+    python3 lib/model/src/defaults/zeros.py k8s.io > lib/model/src/defaults/zeros.txt
 """
 
 import pathlib

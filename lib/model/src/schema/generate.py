@@ -4,8 +4,8 @@
 Field numbers come from the .proto files of the Go modules k8s.io/api and k8s.io/apimachinery, JSON names and the types of
 lists from crate k8s-openapi. Run it again when the level of Kubernetes moves, and read the diff:
 
-    python3 model/src/schema/generate.py ~/go/pkg/mod/k8s.io/{api,apimachinery}@v0.36.3 \
-        ~/.cargo/registry/src/*/k8s-openapi-0.29.0/src/v1_36 > model/src/schema/types.txt
+    python3 lib/model/src/schema/generate.py ~/go/pkg/mod/k8s.io/{api,apimachinery}@v0.36.3 \
+        ~/.cargo/registry/src/*/k8s-openapi-0.29.0/src/v1_36 > lib/model/src/schema/types.txt
 """
 
 import pathlib

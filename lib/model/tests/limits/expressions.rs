@@ -5,7 +5,7 @@ use trireme_model::kinds::{self, Kinds};
 use trireme_model::schema::{Part, Structural};
 use trireme_model::status::FieldError;
 use trireme_model::{Value, defaults, validate};
-use trireme_pattern::{MAX_PATTERN_BYTES, compile};
+use trireme_re2::{MAX_PATTERN_BYTES, compile};
 
 use crate::budget::capped;
 use crate::{MAX_BODY_BYTES, list};

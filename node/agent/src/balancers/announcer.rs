@@ -14,7 +14,7 @@ use std::time::Instant;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use trireme_network::arp::{ArpSocket, Hardware, Packet};
-use trireme_node_decide::turns::{ASK_MS, Effect, Turns};
+use trireme_node_lifecycle::turns::{ASK_MS, Effect, Turns};
 
 /// Questions whose answers still count: as many rounds as a neighbour may take for one.
 const NUMBERS_MAX: usize = 4;

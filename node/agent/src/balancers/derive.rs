@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use trireme_model::meta;
 use trireme_model::metallb::{self, IpAddressPool, L2Advertisement};
 use trireme_network::Address;
-use trireme_node_decide::turns::RANKS;
+use trireme_node_lifecycle::turns::RANKS;
 
 /// On a node that is not to answer for Services.
 const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";

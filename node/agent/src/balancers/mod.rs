@@ -21,7 +21,7 @@ use trireme_client::{Change, Informer, InformerOptions, ListOptions};
 use trireme_model::typed::Typed;
 use trireme_model::{kinds, meta};
 use trireme_network::{NetworkError, segment};
-use trireme_node_decide::EventType;
+use trireme_node_lifecycle::EventType;
 
 /// How long changes are gathered: a list of services comes as one.
 const GATHER: Duration = Duration::from_millis(20);

@@ -1,7 +1,7 @@
 //! Devices of this node that plugins give to its pods: the kubelet's device plugins, as they are.
 //!
 //! A plugin leaves word at a socket of the node's (`registration`), which then asks it (`plugin`). Who gets which device is
-//! decided by `trireme_node_decide::devices`; what a pod was given stays with its other files, so that the next agent knows it.
+//! decided by `trireme_node_lifecycle::devices`; what a pod was given stays with its other files, so that the next agent knows it.
 //!
 //! Beside them, devices that pods claim (`claims`). Both may be given by name (`cdi`).
 
@@ -26,8 +26,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
-use trireme_node_decide::devices::{self, DeviceHealth, Ids, Ledger, Offer, Order};
-use trireme_node_decide::{ContainerClass, containers};
+use trireme_node_lifecycle::devices::{self, DeviceHealth, Ids, Ledger, Offer, Order};
+use trireme_node_lifecycle::{ContainerClass, containers};
 
 /// How long a pod that had devices before the machine was started anew waits for their plugin, which is a pod that starts, too.
 const PLUGIN_RETURNS: Duration = Duration::from_secs(60);

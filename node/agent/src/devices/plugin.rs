@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status, Streaming};
-use trireme_node_decide::devices::Ids;
+use trireme_node_lifecycle::devices::Ids;
 use trireme_proto::deviceplugin::device_plugin_client::DevicePluginClient;
 use trireme_proto::deviceplugin::{
     AllocateRequest, ContainerAllocateRequest, ContainerPreferredAllocationRequest,

@@ -16,8 +16,8 @@ use tokio::net::UnixListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use trireme_node_decide::Report;
-use trireme_node_decide::devices::is_extended;
+use trireme_node_lifecycle::Report;
+use trireme_node_lifecycle::devices::is_extended;
 use trireme_proto::deviceplugin::{Empty, RegisterRequest};
 
 /// Below the kubelet's directory.

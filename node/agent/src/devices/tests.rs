@@ -18,7 +18,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::Service;
 use tonic::{Request, Response, Status};
-use trireme_node_decide::devices::Health;
+use trireme_node_lifecycle::devices::Health;
 use trireme_proto::deviceplugin::device_plugin_server::{DevicePlugin, DevicePluginServer};
 use trireme_proto::deviceplugin::*;
 

@@ -36,7 +36,7 @@ use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 use trireme_client::Client;
 use trireme_model::ambient::{self, Candidate};
-use trireme_node_decide::{Instance, SandboxState, manifest};
+use trireme_node_lifecycle::{Instance, SandboxState, manifest};
 
 /// How long a container's start waits for the proxy before it says why it does not, and is tried again.
 const PATIENCE: Duration = Duration::from_secs(15);

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use trireme_node_decide::Report;
+use trireme_node_lifecycle::Report;
 
 /// Directories that drivers' pods want to find, by the kubelet's names.
 const DIRECTORIES: [&str; 3] = ["plugins", "plugins_registry", "pods"];

@@ -22,7 +22,7 @@ use trireme_client::{Change, Client, Informer, InformerOptions, ListOptions};
 use trireme_model::typed::Written;
 use trireme_model::{kinds, meta};
 use trireme_network::{Address, Addresses, NetworkError, PolicyRules};
-use trireme_node_decide::SandboxState;
+use trireme_node_lifecycle::SandboxState;
 
 /// How long changes elsewhere are gathered at least; pods of this node do not wait for others.
 const GATHER: Duration = Duration::from_millis(10);

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
-use trireme_node_decide::Instance;
+use trireme_node_lifecycle::Instance;
 
 /// Pieces of a log on their way to the client; a slow client stops the reading.
 const PIECES_MAX: usize = 16;

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use trireme_container::{AttachHandle, ExecSpec, Runtime, Terminal};
-use trireme_node_decide::Instance;
+use trireme_node_lifecycle::Instance;
 use trireme_stream::{
     BackendError, ExecBackend, PortForwardBackend, PortForwardOptions, Process, StreamOptions,
     TerminalSize,

@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use trireme_node_decide::EventType;
+use trireme_node_lifecycle::EventType;
 
 /// Connections to one port at once; the next ones wait. Each is one short question.
 const CONNECTIONS_MAX: usize = 64;

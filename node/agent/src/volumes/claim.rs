@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use trireme_model::kinds;
 use trireme_model::typed::Typed;
 use trireme_model::volumes::{LOCAL_PATH, NODE_LABEL, PROVISIONED_BY, claim_of};
-use trireme_node_decide::EventRecord;
+use trireme_node_lifecycle::EventRecord;
 
 /// Where a claim's volume is on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,7 +126,7 @@ pub(super) async fn prepare(
         std::fs::create_dir_all(record.parent().unwrap_or(Path::new("/")))?;
         let bytes = serde_json::to_vec(&found).map_err(io::Error::other)?;
         // Containers that start after a power cut look for it.
-        trireme_files::replace(&record, &bytes)
+        trireme_atomic_file::replace(&record, &bytes)
     })
     .await
 }

@@ -27,7 +27,7 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use trireme_model::quantity::Quantity;
-use trireme_node_decide::EventRecord;
+use trireme_node_lifecycle::EventRecord;
 
 /// Pauses before volumes that could not be removed are tried again; they double. Drivers come back after a while.
 const REMOVE_RETRY_FIRST: Duration = Duration::from_secs(1);

@@ -226,7 +226,7 @@ fn downward_files(
     default: u32,
     sources: &Sources<'_>,
 ) -> Result<(), String> {
-    let containers: Vec<Container> = trireme_node_decide::containers(sources.pod)
+    let containers: Vec<Container> = trireme_node_lifecycle::containers(sources.pod)
         .into_iter()
         .map(|found| found.container)
         .collect();

@@ -52,7 +52,7 @@ impl Records {
             return Ok(());
         }
         std::fs::create_dir_all(&self.0)?;
-        trireme_files::replace(&self.preexisting(), &serde_json::to_vec(volumes)?)
+        trireme_atomic_file::replace(&self.preexisting(), &serde_json::to_vec(volumes)?)
     }
 
     /// Removes the record of a volume that was deleted from the API.

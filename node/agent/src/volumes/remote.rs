@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use trireme_model::volumes::status_name;
-use trireme_node_decide::drivers::DriverVolume;
+use trireme_node_lifecycle::drivers::DriverVolume;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Remote {

@@ -2,7 +2,7 @@
 
 use crate::api::PATIENCE;
 use crate::stand::{NODE, Stand};
-use folder_driver::Driver;
+use csi_driver::Driver;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::Duration;

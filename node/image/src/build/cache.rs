@@ -47,7 +47,7 @@ pub(crate) fn keep(store: &Inner, key: &Key, made: &Option<Layer>) -> Result<(),
     let path = place(store, key);
     let directory = path.parent().unwrap_or(Path::new("."));
     fs::create_dir_all(directory)
-        .and_then(|()| trireme_files::replace_soon(&path, &serde_json::to_vec(made)?))
+        .and_then(|()| trireme_atomic_file::replace_soon(&path, &serde_json::to_vec(made)?))
         .map_err(|e| ImageError::io("write", &path, e))
 }
 

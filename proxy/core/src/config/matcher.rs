@@ -25,8 +25,8 @@ impl Regex {
             pattern: source.to_owned(),
             reason,
         };
-        let whole = trireme_pattern::compile_whole(source).map_err(failed)?;
-        let anywhere = trireme_pattern::compile_within(source, trireme_pattern::PROXY_SIZE_MAX);
+        let whole = trireme_re2::compile_whole(source).map_err(failed)?;
+        let anywhere = trireme_re2::compile_within(source, trireme_re2::PROXY_SIZE_MAX);
         let (whole, anywhere) = (Arc::new(whole), Arc::new(anywhere.map_err(failed)?));
         Ok(Regex {
             source: Arc::from(source),

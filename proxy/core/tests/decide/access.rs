@@ -7,15 +7,15 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use serde_json::json;
-use trireme_proxy_decide::access::{Asking, refusal};
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::access::{Asking, refusal};
+use trireme_proxy_core::config::{
     AccessAction, AccessMatch, AccessPolicy, AccessRules, Cidr, HeaderMatch, HeaderMatcher, Regex,
     StringMatch, StringMatcher,
 };
-use trireme_proxy_decide::exchange::PeerCertificate;
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::metadata::{Metadata, MetadataMatcher, ValueMatch};
-use trireme_proxy_decide::token::FILTER;
+use trireme_proxy_core::exchange::PeerCertificate;
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::metadata::{Metadata, MetadataMatcher, ValueMatch};
+use trireme_proxy_core::token::FILTER;
 
 use crate::speed::measure;
 

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use rand_chacha::rand_core::RngCore;
-use trireme_proxy_decide::Nanos;
-use trireme_proxy_decide::balance::{Choice, Edf, PriorityLoads, View};
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::Nanos;
+use trireme_proxy_core::balance::{Choice, Edf, PriorityLoads, View};
+use trireme_proxy_core::config::{
     Cluster, ClusterKind, CommonLb, Endpoint, EndpointHealth, Endpoints, HashFunction, Labels,
     LbPolicy, LeastRequest, Locality, LocalityEndpoints, LocalityLb, Maglev, PanicThreshold,
     RingHash, SlowStart, SubsetFallback, SubsetLb, SubsetSelector,
 };
-use trireme_proxy_decide::upstream::{ActiveRequest, ClusterState, Members};
+use trireme_proxy_core::upstream::{ActiveRequest, ClusterState, Members};
 
 use crate::world::{address, cluster, endpoints, rng};
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use trireme_proxy_decide::Nanos;
-use trireme_proxy_decide::breaker::{Breaker, Resource, Token};
-use trireme_proxy_decide::config::{Cluster, Priority, RetryBudget, Threshold, Thresholds};
-use trireme_proxy_decide::upstream::{Admission, ClusterState, PoolView, admit};
+use trireme_proxy_core::Nanos;
+use trireme_proxy_core::breaker::{Breaker, Resource, Token};
+use trireme_proxy_core::config::{Cluster, Priority, RetryBudget, Threshold, Thresholds};
+use trireme_proxy_core::upstream::{Admission, ClusterState, PoolView, admit};
 
 use crate::world::cluster;
 

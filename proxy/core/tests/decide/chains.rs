@@ -1,6 +1,6 @@
 //! Network prefixes and regular expressions.
 
-use trireme_proxy_decide::config::{Cidr, PortRanges, Regex};
+use trireme_proxy_core::config::{Cidr, PortRanges, Regex};
 
 #[test]
 fn prefixes_contain_what_they_should() {

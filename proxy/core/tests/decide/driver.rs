@@ -9,18 +9,18 @@ use std::time::Duration;
 
 use http::StatusCode;
 use rand_chacha::ChaCha8Rng;
-use trireme_proxy_decide::Nanos;
-use trireme_proxy_decide::breaker::Resource;
-use trireme_proxy_decide::config::{Priority, Snapshot};
-use trireme_proxy_decide::exchange::{
+use trireme_proxy_core::Nanos;
+use trireme_proxy_core::breaker::Resource;
+use trireme_proxy_core::config::{Priority, Snapshot};
+use trireme_proxy_core::exchange::{
     Connection, Context, Effect, Event, Exchange, RateLimitAnswer, RateLimitQuestion, Reply,
     ResponseHead,
 };
-use trireme_proxy_decide::fault::ActiveFaults;
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::headers::Headers;
-use trireme_proxy_decide::retry::Broken;
-use trireme_proxy_decide::upstream::{
+use trireme_proxy_core::fault::ActiveFaults;
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::headers::Headers;
+use trireme_proxy_core::retry::Broken;
+use trireme_proxy_core::upstream::{
     Admission, ClusterState, Connection as Place, Host, Lease, Live, PoolView, Waiting, admit,
     attach, connect,
 };
@@ -404,7 +404,7 @@ impl Driver {
         self.check(request);
     }
 
-    fn begin_attempt(&mut self, request: usize, attempt: &trireme_proxy_decide::exchange::Attempt) {
+    fn begin_attempt(&mut self, request: usize, attempt: &trireme_proxy_core::exchange::Attempt) {
         let host = attempt.host.address;
         let pool = self.pools.entry(host).or_default();
         match admit(
@@ -438,7 +438,7 @@ impl Driver {
             .expect("a request's cluster is in the configuration");
         let configured = current.endpoints().is_some_and(|endpoints| {
             endpoints.localities.iter().any(|place| {
-                let here = |endpoint: &trireme_proxy_decide::config::Endpoint| {
+                let here = |endpoint: &trireme_proxy_core::config::Endpoint| {
                     endpoint.address.socket() == Some(host.address)
                 };
                 place.endpoints.iter().any(here)

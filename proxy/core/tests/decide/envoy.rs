@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderName, Method, StatusCode};
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     AppendAction, Cluster, ClusterKind, ClusterSpecifier, CorsPolicy, Direct, Endpoints,
     FaultAbort, FaultPolicy, FilterOverrides, Fraction, HashPolicy, HashSource, HeaderAddition,
     HeaderChanges, HostRewrite, HttpFilter, LbPolicy, LocalRateLimit, LocalReplyMapper,
@@ -14,10 +14,10 @@ use trireme_proxy_decide::config::{
     StringMatch, StringMatcher, Threshold, Thresholds, TokenBucket, VirtualHost, WeightedCluster,
     WeightedClusters,
 };
-use trireme_proxy_decide::exchange::Event;
-use trireme_proxy_decide::format::Format;
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::retry::Broken;
+use trireme_proxy_core::exchange::Event;
+use trireme_proxy_core::format::Format;
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::retry::Broken;
 
 use crate::driver::Driver;
 use crate::world::{cluster, connection, everything, forward, hcm, route, snapshot};
@@ -59,7 +59,7 @@ fn redirect(prefix: &str, change: impl FnOnce(&mut Redirect)) -> Route {
 fn named(cluster: &str) -> impl FnOnce(&mut RouteForward) {
     let cluster = Arc::from(cluster);
     move |action| {
-        action.cluster = trireme_proxy_decide::config::ClusterSpecifier::Cluster(cluster);
+        action.cluster = trireme_proxy_core::config::ClusterSpecifier::Cluster(cluster);
     }
 }
 

@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::Method;
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Cluster, DescriptorAction, FaultAbort, FaultDelay, FaultPolicy, Fraction, HttpFilter, Mirror,
     Origin, OutlierDetection, RateLimit, RateLimitFilter, RateLimitedBackOff, ResetHeader,
     ResetHeaderFormat, RetryOn, RetryPolicy, RouteAction, RouteForward, RouterFilter, Threshold,
     Thresholds, Upgrade,
 };
-use trireme_proxy_decide::exchange::{Event, RateLimitAnswer};
-use trireme_proxy_decide::flags::Flags;
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::headers::Headers;
-use trireme_proxy_decide::retry::Broken;
+use trireme_proxy_core::exchange::{Event, RateLimitAnswer};
+use trireme_proxy_core::flags::Flags;
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::headers::Headers;
+use trireme_proxy_core::retry::Broken;
 
 use crate::driver::Driver;
 use crate::world::{
@@ -443,8 +443,8 @@ fn outliers_leave_and_origins_are_named() {
             max_ejection_percent: 100,
             ..OutlierDetection::default()
         }),
-        common_lb: trireme_proxy_decide::config::CommonLb {
-            panic_threshold: trireme_proxy_decide::config::PanicThreshold { percent: 0.0 },
+        common_lb: trireme_proxy_core::config::CommonLb {
+            panic_threshold: trireme_proxy_core::config::PanicThreshold { percent: 0.0 },
             ..Default::default()
         },
         origin: Some(origin.clone()),

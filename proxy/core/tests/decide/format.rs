@@ -1,8 +1,8 @@
 //! Format strings.
 
-use trireme_proxy_decide::flags::Flags;
-use trireme_proxy_decide::format::{DEFAULT_ACCESS_LOG, Format, StreamFacts};
-use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_core::flags::Flags;
+use trireme_proxy_core::format::{DEFAULT_ACCESS_LOG, Format, StreamFacts};
+use trireme_proxy_core::head::RequestHead;
 
 #[test]
 fn operators_render_as_envoys() {

@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use proptest::prelude::*;
-use trireme_proxy_decide::headers::{Headers, number};
+use trireme_proxy_core::headers::{Headers, number};
 
 const NAMES: [&str; 4] = ["host", "cookie", "x-a", "x-ab"];
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use trireme_proxy_decide::Nanos;
-use trireme_proxy_decide::config::{Cluster, OutlierDetection};
-use trireme_proxy_decide::outlier::{Change, Outcome, Reason};
-use trireme_proxy_decide::upstream::{ClusterState, Host};
+use trireme_proxy_core::Nanos;
+use trireme_proxy_core::config::{Cluster, OutlierDetection};
+use trireme_proxy_core::outlier::{Change, Outcome, Reason};
+use trireme_proxy_core::upstream::{ClusterState, Host};
 
 use crate::world::{cluster, endpoints, rng};
 

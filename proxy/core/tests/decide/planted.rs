@@ -4,14 +4,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use trireme_proxy_decide::Nanos;
-use trireme_proxy_decide::breaker::{Breaker, Resource};
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::Nanos;
+use trireme_proxy_core::breaker::{Breaker, Resource};
+use trireme_proxy_core::config::{
     Cluster, OutlierDetection, Priority, RetryBudget, Threshold, Thresholds, Update,
 };
-use trireme_proxy_decide::outlier::Outcome;
-use trireme_proxy_decide::planted::{ALL, Bug, set};
-use trireme_proxy_decide::upstream::{ClusterState, Live};
+use trireme_proxy_core::outlier::Outcome;
+use trireme_proxy_core::planted::{ALL, Bug, set};
+use trireme_proxy_core::upstream::{ClusterState, Live};
 
 use crate::properties::{Setting, happen};
 use crate::world::{cluster, everything, forward, rng, route, routes, snapshot};
@@ -98,7 +98,7 @@ fn atomic(_seed: u64) -> bool {
     let to = |name: &str| {
         routes(vec![everything(vec![route(
             "/",
-            trireme_proxy_decide::config::RouteAction::Forward(Box::new(forward(name))),
+            trireme_proxy_core::config::RouteAction::Forward(Box::new(forward(name))),
         )])])
     };
     let live = Live::new(snapshot(vec![cluster("v1", 1)], to("v1")), Nanos::ZERO);

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use rand_chacha::rand_core::RngCore;
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Cluster, Endpoint, FaultAbort, FaultDelay, FaultPolicy, Fraction, HttpFilter, LbPolicy,
     LeastRequest, OutlierDetection, RetryBudget, RetryOn, RetryPolicy, RouteAction, RouterFilter,
     Snapshot, Threshold, Thresholds,
 };
-use trireme_proxy_decide::exchange::Event;
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::retry::Broken;
+use trireme_proxy_core::exchange::Event;
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::retry::Broken;
 
 use crate::driver::Driver;
 use crate::world::{
@@ -182,7 +182,7 @@ pub fn happen(driver: &mut Driver, setting: &Setting) {
             let mut next = endpoints("c", &vec![1; hosts]);
             if more % 8 == 0 {
                 let drains: &mut Endpoint = &mut next.localities[0].endpoints[0];
-                drains.health = trireme_proxy_decide::config::EndpointHealth::Draining;
+                drains.health = trireme_proxy_core::config::EndpointHealth::Draining;
             }
             let changed = Cluster {
                 endpoints: Some(Arc::new(next)),

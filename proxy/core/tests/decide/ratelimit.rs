@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use trireme_proxy_decide::Nanos;
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::Nanos;
+use trireme_proxy_core::config::{
     Descriptor, DescriptorAction, DescriptorEntry, Fraction, LocalRateLimit, RateLimit, TokenBucket,
 };
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::ratelimit::{LimitState, Standing, descriptors};
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::ratelimit::{LimitState, Standing, descriptors};
 
 fn bucket(max_tokens: u32, tokens_per_fill: u32, secs: u64) -> TokenBucket {
     TokenBucket {

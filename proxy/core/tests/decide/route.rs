@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use http::HeaderName;
 use proptest::prelude::*;
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     ClusterSpecifier, ConfigError, Fraction, HeaderMatch, HeaderMatcher, PathMatch, QueryMatch,
     QueryMatcher, Regex, RouteAction, RouteConfiguration, RouteForward, RouteMatch, RouteParts,
     StringMatch, StringMatcher, VirtualHost, WeightedCluster, WeightedClusters,
 };
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::route::{Lookup, choose_weighted, explain, find, matches_route};
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::route::{Lookup, choose_weighted, explain, find, matches_route};
 
 use crate::world::{forward, route};
 

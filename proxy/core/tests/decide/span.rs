@@ -1,8 +1,8 @@
 //! Traces from hop to hop, whichever headers the application between passes on.
 
-use trireme_proxy_decide::config::{Fraction, Tracing};
-use trireme_proxy_decide::headers::Headers;
-use trireme_proxy_decide::span::begin;
+use trireme_proxy_core::config::{Fraction, Tracing};
+use trireme_proxy_core::headers::Headers;
+use trireme_proxy_core::span::begin;
 
 use crate::world::rng;
 

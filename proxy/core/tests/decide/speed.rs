@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::{HeaderValue, StatusCode};
-use trireme_proxy_decide::Nanos;
-use trireme_proxy_decide::balance::Choice;
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::Nanos;
+use trireme_proxy_core::balance::Choice;
+use trireme_proxy_core::config::{
     Cluster, HeaderMatch, HeaderMatcher, LbPolicy, LeastRequest, OutlierDetection, Priority,
     RetryOn, RetryPolicy, RouteAction, StringMatch, StringMatcher,
 };
-use trireme_proxy_decide::exchange::{Context, Effect, Event, Exchange, ResponseHead};
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::headers::Headers;
-use trireme_proxy_decide::upstream::{Admission, Live, PoolView, admit};
+use trireme_proxy_core::exchange::{Context, Effect, Event, Exchange, ResponseHead};
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::headers::Headers;
+use trireme_proxy_core::upstream::{Admission, Live, PoolView, admit};
 
 use crate::world::{cluster, connection, everything, forward, hcm, rng, route, routes, snapshot};
 
@@ -138,7 +138,7 @@ fn a_request_costs_microseconds_at_most() {
 /// Ten thousand endpoints as configuration take about a megabyte.
 #[test]
 fn endpoints_are_compact() {
-    let each = size_of::<trireme_proxy_decide::config::Endpoint>();
+    let each = size_of::<trireme_proxy_core::config::Endpoint>();
     println!("an endpoint: {each} bytes");
     assert!(each * 10_000 <= 1_500_000);
 }

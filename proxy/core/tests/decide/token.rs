@@ -6,12 +6,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use ring::hmac;
 use serde_json::{Value, json};
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Issuer, PathMatch, Requirement, RouteMatch, TokenPlace, TokenRules,
 };
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::metadata::Metadata;
-use trireme_proxy_decide::token::{Fault, Keys, check};
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::metadata::Metadata;
+use trireme_proxy_core::token::{Fault, Keys, check};
 
 /// Its secret is `abc`.
 const KEYS: &str = r#"{"keys": [{"kty": "strange"}, {"kty": "oct", "k": "YWJj"}]}"#;

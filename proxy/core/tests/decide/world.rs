@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Cluster, ClusterKind, ClusterSpecifier, Endpoint, Endpoints, HttpConnectionManager, Labels,
     LocalityEndpoints, PathMatch, Route, RouteAction, RouteConfiguration, RouteForward, RouteMatch,
     RouteParts, RouteSource, Snapshot, VirtualHost,
 };
-use trireme_proxy_decide::exchange::{Connection, Protocol};
+use trireme_proxy_core::exchange::{Connection, Protocol};
 
 /// A random number generator from a seed.
 pub fn rng(seed: u64) -> ChaCha8Rng {

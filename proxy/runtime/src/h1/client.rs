@@ -12,8 +12,8 @@ use http::{HeaderName, HeaderValue, Method, StatusCode};
 use http_body::Body as _;
 use thiserror::Error;
 use tokio::time::Instant;
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::headers::Headers;
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::headers::Headers;
 
 use super::decode::{BodyError, Decoder, Step};
 use super::encode::{self, Framing};

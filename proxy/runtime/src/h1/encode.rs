@@ -5,8 +5,8 @@ use std::io::Write as _;
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::{HeaderName, HeaderValue, Method, StatusCode};
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::headers::Headers;
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::headers::Headers;
 
 use super::decode::BodyError;
 

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use http::header::{CONNECTION, CONTENT_LENGTH, EXPECT, HOST, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri, Version};
 use thiserror::Error;
-use trireme_proxy_decide::headers::Headers;
+use trireme_proxy_core::headers::Headers;
 
 use super::decode::Decoder;
 

@@ -12,7 +12,7 @@ use http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
 use http::{HeaderValue, Method, StatusCode, Uri};
 use http_body::Body as _;
 use tokio::time::Instant;
-use trireme_proxy_decide::headers::Headers;
+use trireme_proxy_core::headers::Headers;
 
 use super::decode::{BodyError, Decoder, Step};
 use super::encode::{self, Framing};

@@ -12,9 +12,9 @@ use bytes::BytesMut;
 use http::header::CONTENT_LENGTH;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use http_body::Body as _;
-use trireme_proxy_decide::config::Http2Options;
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::headers::Headers;
+use trireme_proxy_core::config::Http2Options;
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::headers::Headers;
 
 use super::connection::{Connection, Options, Role};
 use super::frame::{self, Reason};

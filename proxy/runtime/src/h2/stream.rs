@@ -14,7 +14,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use http::{HeaderMap, Method, StatusCode};
 use http_body::{Body as _, Frame};
 use tokio::time::Instant;
-use trireme_proxy_decide::headers::Headers;
+use trireme_proxy_core::headers::Headers;
 
 use super::connection::Connection;
 use super::flow::Window;

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use trireme_proxy_decide::config::{AccessLog, AccessLogFormat, AccessLogSink};
-use trireme_proxy_decide::format::{DEFAULT_ACCESS_LOG, Format, Operator, StreamFacts};
+use trireme_proxy_core::config::{AccessLog, AccessLogFormat, AccessLogSink};
+use trireme_proxy_core::format::{DEFAULT_ACCESS_LOG, Format, Operator, StreamFacts};
 
 /// Lines are written at the latest when so much of them has gathered.
 const GATHER_BYTES: usize = 16 * 1024;

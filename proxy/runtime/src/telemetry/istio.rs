@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use trireme_proxy_decide::config::MetricOverride;
-use trireme_proxy_decide::flags::Flags;
-use trireme_proxy_decide::format::StreamFacts;
+use trireme_proxy_core::config::MetricOverride;
+use trireme_proxy_core::flags::Flags;
+use trireme_proxy_core::format::StreamFacts;
 
 /// Envoy's default buckets, which Istio's histograms have: milliseconds, or bytes.
 pub const BUCKETS: [f64; 19] = [

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use trireme_proxy_decide::config::MetricChange;
+use trireme_proxy_core::config::MetricChange;
 
 use super::istio::{BUCKETS, Histogram, Labels, Peer, Protocol, Reporter, Series};
 use super::stats::ClusterStat;

@@ -8,9 +8,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use trireme_proxy_decide::config::PathMatch;
-use trireme_proxy_decide::exchange::{Exchange, Outcome};
-use trireme_proxy_decide::span::SpanIds;
+use trireme_proxy_core::config::PathMatch;
+use trireme_proxy_core::exchange::{Exchange, Outcome};
+use trireme_proxy_core::span::SpanIds;
 use trireme_xds::pb::envoy::config::core::v3::Node;
 use trireme_xds::report::{
     Call, Counts, Ejected, Flow, INTERVAL, MAX_CALLS, MAX_FLOWS, PATH, Party, Report, Way, Wish,

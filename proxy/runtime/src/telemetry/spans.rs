@@ -9,9 +9,9 @@ use std::time::Duration;
 use http::HeaderValue;
 use http::header::CONTENT_TYPE;
 use prost::Message as _;
-use trireme_proxy_decide::config::{Collector, TagSource, Tracing};
-use trireme_proxy_decide::exchange::Exchange;
-use trireme_proxy_decide::format::{Operator, StreamFacts};
+use trireme_proxy_core::config::{Collector, TagSource, Tracing};
+use trireme_proxy_core::exchange::Exchange;
+use trireme_proxy_core::format::{Operator, StreamFacts};
 use trireme_xds::pb::opentelemetry::proto::collector::trace::v1::ExportTraceServiceRequest;
 use trireme_xds::pb::opentelemetry::proto::common::v1::{
     AnyValue, InstrumentationScope, KeyValue, any_value,

@@ -6,10 +6,10 @@ use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use trireme_proxy_decide::access::Tried;
-use trireme_proxy_decide::breaker::Resource;
-use trireme_proxy_decide::config::Priority;
-use trireme_proxy_decide::outlier::Detector;
+use trireme_proxy_core::access::Tried;
+use trireme_proxy_core::breaker::Resource;
+use trireme_proxy_core::config::Priority;
+use trireme_proxy_core::outlier::Detector;
 
 use crate::shared::Shared;
 

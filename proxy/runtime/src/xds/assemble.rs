@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Cluster, ClusterKind, Endpoints, Filter, Listener, RouteConfiguration, RouteSource,
     SecretSource, Snapshot, Update,
 };

@@ -14,8 +14,8 @@ use prost::Message as _;
 use thiserror::Error;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trireme_proxy_decide::config::{SecretSource, UpstreamTls, ValidationContext};
-use trireme_proxy_decide::planted::{self, Bug};
+use trireme_proxy_core::config::{SecretSource, UpstreamTls, ValidationContext};
+use trireme_proxy_core::planted::{self, Bug};
 use trireme_xds::parse::{Parsed, SecretContent};
 use trireme_xds::pb::envoy::config::core::v3::Node;
 use trireme_xds::pb::envoy::service::discovery::v3::{
@@ -270,10 +270,10 @@ pub(super) async fn dial(
         announcement: None,
     };
     let (stream, _) = dialer.dial().await?;
-    let http2 = trireme_proxy_decide::config::Http2Options {
+    let http2 = trireme_proxy_core::config::Http2Options {
         keepalive_interval: Some(KEEPALIVE),
         keepalive_timeout: Some(KEEPALIVE),
-        ..trireme_proxy_decide::config::Http2Options::default()
+        ..trireme_proxy_core::config::Http2Options::default()
     };
     let (sender, connection) = h2::connect(stream, &http2);
     tokio::task::spawn_local(connection);

@@ -11,8 +11,8 @@ use http_body::{Body as _, Frame};
 use prost::Message;
 use thiserror::Error;
 use tokio::sync::mpsc;
-use trireme_proxy_decide::head::RequestHead;
-use trireme_proxy_decide::headers::Headers;
+use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::headers::Headers;
 
 use crate::body::Body;
 use crate::h1::BodyError;

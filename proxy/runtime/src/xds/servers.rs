@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
-use trireme_files::{KnownServers, ServersFile};
+use trireme_atomic_file::{KnownServers, ServersFile};
 
 use super::client::{Options, dial};
 use super::grpc::{self, Responses, StreamError};

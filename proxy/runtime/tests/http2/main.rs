@@ -17,8 +17,8 @@ use trireme_proxy::h2::hpack::{Decoder, Encoder, Field};
 use trireme_proxy::h2::server::{self, Ended, Serving};
 use trireme_proxy::h2::{Broken, Limits, Options, Reason, Request, understood};
 use trireme_proxy::{Body, Drain, Response};
-use trireme_proxy_decide::config::Http2Options;
-use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_core::config::Http2Options;
+use trireme_proxy_core::head::RequestHead;
 
 /// Longer than anything here takes, unless it hangs.
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     ClusterSpecifier, OutlierDetection, RouteAction, WeightedCluster, WeightedClusters,
 };
 

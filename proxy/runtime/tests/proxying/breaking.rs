@@ -2,7 +2,7 @@ use std::rc::Rc;
 
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::Notify;
-use trireme_proxy_decide::config::RouteAction;
+use trireme_proxy_core::config::RouteAction;
 
 use super::support::{
     Client, cluster, forward, http, ok, read_request, route, run, stat, upstream,

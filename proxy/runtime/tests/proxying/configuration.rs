@@ -2,15 +2,15 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use trireme_proxy_decide::config::{RouteAction, RouteSource};
+use trireme_proxy_core::config::{RouteAction, RouteSource};
 
 use super::support::{
     Client, answering, chain, cluster, endpoints, forward, free, get, http, listener, manager, ok,
     proxy, route, routes, run,
 };
-use trireme_proxy_decide::config::{Cluster, ClusterKind, Filter, Snapshot, Update};
+use trireme_proxy_core::config::{Cluster, ClusterKind, Filter, Snapshot, Update};
 
-fn by_rds() -> trireme_proxy_decide::config::HttpConnectionManager {
+fn by_rds() -> trireme_proxy_core::config::HttpConnectionManager {
     let mut manager = manager(vec![]);
     manager.routes = RouteSource::Rds(Arc::from("rds"));
     manager

@@ -6,7 +6,7 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use trireme_proxy_decide::config::{HttpProtocol, RouteAction};
+use trireme_proxy_core::config::{HttpProtocol, RouteAction};
 
 use super::support::{Here, Proxy, answering, cluster, forward, http, ok, route, run, stat};
 

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use trireme_proxy::net::{
     ConnectOptions, ListenOptions, Listener, Local, Net, Resolved, Resolver, Stream, System,
 };
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Address, Cluster, ClusterKind, Endpoint, Endpoints, Filter, Labels, LocalityEndpoints,
     RouteAction, Snapshot,
 };

@@ -8,7 +8,7 @@ use http_body_util::Empty;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 use tokio::sync::Barrier;
-use trireme_proxy_decide::config::{Cluster, HttpProtocol, RouteAction, TcpKeepalive};
+use trireme_proxy_core::config::{Cluster, HttpProtocol, RouteAction, TcpKeepalive};
 
 use super::support::{Here, Proxy, answering, cluster, forward, get, http, ok, route, run, stat};
 

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use trireme_proxy_decide::config::{Fraction, Mirror, RouteAction, Upgrade};
+use trireme_proxy_core::config::{Fraction, Mirror, RouteAction, Upgrade};
 
 use super::support::{
     self, Client, answering, cluster, forward, get, http, manager, ok, route, run, stat, upstream,

@@ -2,7 +2,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Authorizer, BodyShown, Callee, HttpAuthorizer, HttpFilter, RetryOn, RetryPolicy, RouteAction,
     RouteForward,
 };

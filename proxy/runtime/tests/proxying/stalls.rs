@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use trireme_proxy::h2::STREAM_WINDOW_BYTES;
-use trireme_proxy_decide::config::{Cluster, HttpProtocol, RouteAction};
+use trireme_proxy_core::config::{Cluster, HttpProtocol, RouteAction};
 
 use super::support::{
     Client, Proxy, Upstream, cluster, forward, get, managed, manager, route, run, stat, upstream,

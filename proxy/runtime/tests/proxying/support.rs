@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use trireme_proxy::net::{Net, System};
 use trireme_proxy::telemetry::istio::Peer;
 use trireme_proxy::{Drain, Shared, Worker, spawn_background};
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Cluster, ClusterKind, ClusterSpecifier, Endpoint, Endpoints, Filter, FilterChain,
     FilterChainMatch, HttpConnectionManager, Labels, Listener, ListenerFilters, LocalityEndpoints,
     PathMatch, Route, RouteAction, RouteConfiguration, RouteForward, RouteMatch, RouteParts,

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use http::StatusCode;
 use tokio::net::TcpStream;
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Cluster, ClusterKind, Direct, Filter, MetricChange, MetricOverride, RouteAction, Snapshot,
 };
-use trireme_proxy_decide::format::Format;
+use trireme_proxy_core::format::Format;
 
 use super::support::{
     answering, chain, cluster, forward, free, get, http, listener, manager, ok, proxy, route, run,

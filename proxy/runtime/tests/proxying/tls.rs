@@ -4,7 +4,7 @@ use std::time::Duration;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     DownstreamTls, Filter, ForwardClientCert, ListenerFilters, RouteAction, SecretSource, Snapshot,
     StringMatch, StringMatcher, TcpProxy, UpstreamTls, ValidationContext,
 };

@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use trireme_proxy_decide::config::{Filter, ListenerFilters, RouteAction, Snapshot, TcpProxy};
+use trireme_proxy_core::config::{Filter, ListenerFilters, RouteAction, Snapshot, TcpProxy};
 
 use super::support::{
     Client, answering, chain, cluster, forward, free, listener, manager, ok, proxy, route, run,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     AccessAction, AccessMatch, AccessPolicy, AccessRules, Guard, PathMatch, Trial,
 };
 

@@ -3,8 +3,8 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use trireme_proxy_decide::config::{AccessLog, AccessLogFormat, AccessLogSink, LogFilter};
-use trireme_proxy_decide::format::Format;
+use trireme_proxy_core::config::{AccessLog, AccessLogFormat, AccessLogSink, LogFilter};
+use trireme_proxy_core::format::Format;
 
 use super::matcher;
 use super::refusal::{At, Outcome, each, reason, refused, unsupported};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use ::http::HeaderName;
-use trireme_proxy_decide::config::{Authorizer, BodyShown, Callee, HttpAuthorizer, StringMatcher};
-use trireme_proxy_decide::format::Format;
+use trireme_proxy_core::config::{Authorizer, BodyShown, Callee, HttpAuthorizer, StringMatcher};
+use trireme_proxy_core::format::Format;
 
 use super::matcher;
 use super::refusal::{At, Outcome, each, none_of, reason, refused};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Cluster, ClusterKind, CommonLb, HashFunction, LbPolicy, LeastRequest, LocalityLb, Maglev,
     PanicThreshold, RingHash, SlowStart, SubsetFallback, SubsetLb, SubsetSelector,
 };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Cluster, ClusterKind, DnsFamily, DnsOptions, TcpKeepalive, TransportMatch, UpstreamBind,
     UpstreamConnection,
 };

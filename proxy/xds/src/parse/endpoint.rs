@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Address, Endpoint, EndpointHealth, Endpoints, Labels, Locality, LocalityEndpoints,
 };
 

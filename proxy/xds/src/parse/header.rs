@@ -1,6 +1,6 @@
 //! Additions and removals of headers.
 
-use trireme_proxy_decide::config::{AppendAction, HeaderAddition, HeaderChanges};
+use trireme_proxy_core::config::{AppendAction, HeaderAddition, HeaderChanges};
 
 use super::refusal::{At, Outcome, each, refused};
 use super::value::header_names;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     ClientCertDetails, Codec, EscapedSlashes, ForwardClientCert, Http1Options, Http2Options,
     HttpConnectionManager, LocalReplyMapper, RouteSource, Scheme, ServerHeader, StripPort, Upgrade,
 };
-use trireme_proxy_decide::format::Format;
+use trireme_proxy_core::format::Format;
 
 use super::refusal::{At, Outcome, each, refused, unsupported};
 use super::value::{cidr, duration, duration_or, flag, inline, number, positive, text, texts};

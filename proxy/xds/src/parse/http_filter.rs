@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use trireme_proxy_decide::config::{Guard, HttpFilter, RouterFilter};
+use trireme_proxy_core::config::{Guard, HttpFilter, RouterFilter};
 
 use super::refusal::{At, Outcome, reason, refused, unsupported};
 use super::{access, authorizer, filter, rate_limit, token};

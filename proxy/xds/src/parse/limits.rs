@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trireme_proxy_decide::config::{OutlierDetection, RetryBudget, Threshold, Thresholds};
+use trireme_proxy_core::config::{OutlierDetection, RetryBudget, Threshold, Thresholds};
 
 use super::refusal::{At, Outcome, refused, unsupported};
 use super::value::{duration_or, flag, number, percent, positive, whole_percent};

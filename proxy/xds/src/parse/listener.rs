@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Filter, FilterChain, FilterChainMatch, Guard, HashPolicy, HashSource, HeaderChanges, Listener,
     ListenerFilters, PortRanges, SourceType, TcpProxy, TrafficDirection, WeightedCluster,
 };

@@ -1,10 +1,10 @@
 //! Matchers of strings, headers, query parameters and metadata.
 
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     HeaderMatch, HeaderMatcher, QueryMatch, QueryMatcher, Regex, RegexRewrite, StringMatch,
     StringMatcher,
 };
-use trireme_proxy_decide::metadata::{MetadataMatcher, ValueMatch};
+use trireme_proxy_core::metadata::{MetadataMatcher, ValueMatch};
 
 use super::refusal::{At, Outcome, each, reason, refused};
 use crate::pb::envoy::config::route::v3 as route;

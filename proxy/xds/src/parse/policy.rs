@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ::http::StatusCode;
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Direct, Fraction, HashPolicy, HashSource, HostRewrite, Mirror, PathRewrite, RateLimitedBackOff,
     Redirect, ResetHeader, ResetHeaderFormat, RetryOn, RetryPolicy,
 };
@@ -376,8 +376,8 @@ pub(super) fn direct(
 
 pub(super) fn max_stream_duration(
     message: &route::route_action::MaxStreamDuration,
-) -> Outcome<trireme_proxy_decide::config::MaxStreamDuration> {
-    Ok(trireme_proxy_decide::config::MaxStreamDuration {
+) -> Outcome<trireme_proxy_core::config::MaxStreamDuration> {
+    Ok(trireme_proxy_core::config::MaxStreamDuration {
         max_stream_duration: duration("max_stream_duration", message.max_stream_duration.as_ref())?,
         grpc_timeout_header_max: duration(
             "grpc_timeout_header_max",

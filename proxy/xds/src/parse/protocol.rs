@@ -1,6 +1,6 @@
 //! Which HTTP a cluster's endpoints are spoken to in, and how.
 
-use trireme_proxy_decide::config::{HttpProtocol, HttpProtocolOptions};
+use trireme_proxy_core::config::{HttpProtocol, HttpProtocolOptions};
 
 use super::http::{http2, preserves_case};
 use super::refusal::{At, Outcome, refused, unsupported};

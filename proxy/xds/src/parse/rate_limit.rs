@@ -1,10 +1,10 @@
 //! Local and global rate limits, and the descriptors that routes make for them.
 
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Descriptor, DescriptorAction, DescriptorEntry, Fraction, HeaderValueMatch, LocalRateLimit,
     RateLimit, RateLimitFilter, TokenBucket,
 };
-use trireme_proxy_decide::ratelimit::LimitState;
+use trireme_proxy_core::ratelimit::LimitState;
 
 use super::refusal::{At, Outcome, each, reason, refused, unsupported};
 use super::value::{duration_or, flag, number, optional_runtime_fraction, positive};

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use trireme_proxy_decide::config::ConfigError;
+use trireme_proxy_core::config::ConfigError;
 
 use crate::pb::envoy::config::core::v3::Metadata;
 use crate::{Kind, UnpackError, metadata};

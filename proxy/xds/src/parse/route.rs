@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     ClusterSpecifier, MaxStreamDuration, PathMatch, Priority, Regex, Route, RouteAction,
     RouteConfiguration, RouteForward, RouteMatch, RouteParts, TlsRequirement, Upgrade, VirtualHost,
     WeightedCluster, WeightedClusters,

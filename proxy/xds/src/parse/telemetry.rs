@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::config::{
     Collector, Fraction, MetricChange, MetricOverride, SpanTag, TagSource, Tracing,
 };
-use trireme_proxy_decide::format::Format;
+use trireme_proxy_core::format::Format;
 
 use super::authorizer::{grpc_callee, header, http_callee};
 use super::refusal::{At, Outcome, each, none_of, reason, refused, unsupported};

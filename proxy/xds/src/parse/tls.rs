@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use trireme_proxy_decide::config::{DownstreamTls, SecretSource, UpstreamTls, ValidationContext};
+use trireme_proxy_core::config::{DownstreamTls, SecretSource, UpstreamTls, ValidationContext};
 
 use super::matcher;
 use super::refusal::{At, Outcome, each, reason, refused, unsupported};

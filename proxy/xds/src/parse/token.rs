@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ::http::header::AUTHORIZATION;
-use trireme_proxy_decide::config::{Issuer, Requirement, TokenPlace, TokenRules};
-use trireme_proxy_decide::token::Keys;
+use trireme_proxy_core::config::{Issuer, Requirement, TokenPlace, TokenRules};
+use trireme_proxy_core::token::Keys;
 
 use super::refusal::{At, Outcome, each, none_of, reason, refused, unsupported};
 use super::route::route_match;

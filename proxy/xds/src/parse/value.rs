@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::http::{HeaderName, StatusCode};
-use trireme_proxy_decide::config::{Cidr, Fraction, Origin, SecretSource};
+use trireme_proxy_core::config::{Cidr, Fraction, Origin, SecretSource};
 
 use super::refusal::{At, Outcome, reason, refused};
 use crate::metadata;

@@ -89,7 +89,7 @@ impl Call {
     fn arrive_with(&self, resource: &Option<v1::Resource>, namespace: &str, width: u64) -> Arrival {
         let none = v1::Resource::default();
         let resource = resource.as_ref().unwrap_or(&none);
-        let target = trireme_fairness::Target::Resource {
+        let target = trireme_flowcontrol::Target::Resource {
             group: &resource.group,
             resource: &resource.resource,
             subresource: &resource.subresource,

@@ -123,10 +123,10 @@ impl<'a> Asked<'a> {
     }
 
     /// As flow schemas see it.
-    pub fn flow(&self) -> trireme_fairness::Target<'a> {
+    pub fn flow(&self) -> trireme_flowcontrol::Target<'a> {
         match self.resource {
-            "" => trireme_fairness::Target::Path(self.path),
-            resource => trireme_fairness::Target::Resource {
+            "" => trireme_flowcontrol::Target::Path(self.path),
+            resource => trireme_flowcontrol::Target::Resource {
                 group: self.group,
                 resource,
                 subresource: self.part,

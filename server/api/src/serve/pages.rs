@@ -127,9 +127,9 @@ async fn question(
     };
     let answered = async {
         let identity = identity?;
-        let arrival = api
-            .turns
-            .arrive(&identity, "get", trireme_fairness::Target::Path(path), 1);
+        let arrival =
+            api.turns
+                .arrive(&identity, "get", trireme_flowcontrol::Target::Path(path), 1);
         let _turn = arrival.turn().await?;
         (pages.answer)(identity.clone(), request.uri().clone()).await
     };

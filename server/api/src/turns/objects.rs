@@ -1,7 +1,7 @@
 //! FlowSchemas and PriorityLevelConfigurations as the configuration that decides by them.
 
 use serde_json::Value;
-use trireme_fairness::{
+use trireme_flowcontrol::{
     Configuration, Distinguisher, LevelSpec, PathRule, ResourceRule, Response, Rule, Schema,
     Shares, Subject,
 };
@@ -139,7 +139,7 @@ fn subject(subject: &Value) -> Option<Subject> {
 
 #[cfg(test)]
 mod tests {
-    use trireme_fairness::{Fairness, Request, Target};
+    use trireme_flowcontrol::{Fairness, Request, Target};
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::fmt::{Result, Write};
 
-use trireme_fairness::{
+use trireme_flowcontrol::{
     DURATION_BOUNDS, Fairness, FlowReport, Histogram, LevelReport, Refusal, WIDTH_BOUNDS,
 };
 

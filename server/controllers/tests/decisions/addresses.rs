@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 use trireme_model::kinds;
 
-use trireme_reference::cluster::World;
-use trireme_reference::cluster::invariants::addresses_are_single;
+use trireme_reference_model::cluster::World;
+use trireme_reference_model::cluster::invariants::addresses_are_single;
 
 fn node(name: &str, address: &str, ready: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "spec": {},
@@ -129,7 +129,7 @@ fn a_pool_serves_whom_the_nodes_cannot_and_leaves_the_others() {
     world.assert_fixpoint();
 
     // Without the pool all is as before: the port is taken.
-    let key = trireme_decide::ObjectKey::new("default", "lan");
+    let key = trireme_controllers::ObjectKey::new("default", "lan");
     world
         .delete(kinds::IP_ADDRESS_POOL, key, None, "Background")
         .unwrap();

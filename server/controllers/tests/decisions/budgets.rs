@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use trireme_decide::{Action, Change, Configuration, ObjectKey, View, controllers};
+use trireme_controllers::{Action, Change, Configuration, ObjectKey, View, controllers};
 use trireme_model::kinds::custom::Definition;
 use trireme_model::kinds::{self, Kinds};
 

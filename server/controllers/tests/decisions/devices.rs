@@ -2,10 +2,10 @@
 
 use jiff::SignedDuration;
 use serde_json::{Value, json};
-use trireme_decide::{ObjectKey, schedule};
+use trireme_controllers::{ObjectKey, schedule};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::{patch, schema};
-use trireme_reference::cluster::{World, at};
+use trireme_reference_model::cluster::{World, at};
 
 const ONE: &str = "{requests: [{name: r, exactly: {deviceClassName: any}}]}";
 

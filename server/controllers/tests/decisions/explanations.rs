@@ -1,8 +1,8 @@
 //! What is said about pods, as they are and as they would be.
 
 use serde_json::{Value, json};
-use trireme_decide::schedule::{self, Explanation, Outlook};
-use trireme_decide::{Change, ObjectKey, View};
+use trireme_controllers::schedule::{self, Explanation, Outlook};
+use trireme_controllers::{Change, ObjectKey, View};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::volumes::{DIRECTORY, LOCAL_PATH};
 

@@ -1,10 +1,10 @@
 //! Pods of a group get nodes together, or wait together.
 
 use serde_json::{Value, json};
-use trireme_decide::{Action, Change, ObjectKey, Plan, View, schedule};
+use trireme_controllers::{Action, Change, ObjectKey, Plan, View, schedule};
 use trireme_model::kinds::{self, Kind, POD_GROUP_LABEL};
-use trireme_reference::cluster::World;
-use trireme_reference::cluster::invariants::{bound_once, not_overcommitted};
+use trireme_reference_model::cluster::World;
+use trireme_reference_model::cluster::invariants::{bound_once, not_overcommitted};
 
 use crate::scheduling::{asks, chosen, node, placed, pod, view};
 

@@ -1,9 +1,9 @@
 //! Jobs on nodes that are lost.
 
 use serde_json::{Value, json};
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::{kinds, meta};
-use trireme_reference::cluster::{Machines, World, at};
+use trireme_reference_model::cluster::{Machines, World, at};
 
 /// A Job with a pod that runs for ever, and the node that this is on.
 fn job(seed: u64, spec: Value) -> (World, String) {

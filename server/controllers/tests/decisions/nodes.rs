@@ -2,10 +2,10 @@
 
 use jiff::SignedDuration;
 use serde_json::{Value, json};
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::kinds;
 
-use trireme_reference::cluster::{World, at};
+use trireme_reference_model::cluster::{World, at};
 
 fn cluster(seed: u64, nodes: &[&str]) -> World {
     let mut world = World::new(seed);

@@ -2,10 +2,10 @@
 
 use jiff::SignedDuration;
 use serde_json::{Value, json};
-use trireme_decide::{Action, Change, Plan, View, schedule};
+use trireme_controllers::{Action, Change, Plan, View, schedule};
 use trireme_model::kinds;
-use trireme_reference::cluster::World;
-use trireme_reference::cluster::invariants::{bound_once, not_overcommitted};
+use trireme_reference_model::cluster::World;
+use trireme_reference_model::cluster::invariants::{bound_once, not_overcommitted};
 
 use crate::scheduling::{asks, chosen, node, pod, view};
 
@@ -160,7 +160,7 @@ fn room_that_is_being_made_is_kept() {
     let plan = schedule::plan(&view, 7);
     // Nobody else has to go.
     assert_eq!(preempted(&plan), (vec![], vec!["a".to_owned()]));
-    let key = trireme_decide::ObjectKey::new("default", "a1");
+    let key = trireme_controllers::ObjectKey::new("default", "a1");
     view.update(kinds::POD, Change::Delete(key)).unwrap();
     let plan = schedule::plan(&view, 7);
     assert_eq!(chosen(&plan), [("important".to_owned(), "a".to_owned())]);

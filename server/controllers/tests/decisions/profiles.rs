@@ -1,7 +1,7 @@
 //! Several schedulers: each pod is placed as the one chooses that it asks for.
 
 use serde_json::{Value, json};
-use trireme_decide::{Action, Change, ObjectKey, View, schedule};
+use trireme_controllers::{Action, Change, ObjectKey, View, schedule};
 use trireme_model::kinds;
 use trireme_model::scheduler::{CONFIG_MAP, CONFIG_NAMESPACE};
 

@@ -1,10 +1,10 @@
 //! Aggregated cluster roles.
 
 use serde_json::{Value, json};
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::kinds;
 
-use trireme_reference::cluster::World;
+use trireme_reference_model::cluster::World;
 
 fn role(name: &str, labels: Value, resources: &[&str]) -> Value {
     let rules: Vec<Value> = resources

@@ -5,8 +5,8 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 use trireme_model::kinds;
 
-use trireme_reference::cluster::invariants::{Bounds, within_bounds};
-use trireme_reference::cluster::{World, at};
+use trireme_reference_model::cluster::invariants::{Bounds, within_bounds};
+use trireme_reference_model::cluster::{World, at};
 
 fn rolling(surge: Value, unavailable: Value) -> Value {
     json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}})

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use trireme_reference::scenario;
+use trireme_reference_model::scenario;
 
 fn files() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/control");
@@ -55,7 +55,7 @@ fn every_controller_has_scenarios() {
         .flat_map(|text| text.lines())
         .filter_map(|line| line.strip_prefix("controller "))
         .collect();
-    let all = trireme_decide::controllers(&trireme_decide::Configuration::default());
+    let all = trireme_controllers::controllers(&trireme_controllers::Configuration::default());
     let missing: Vec<&str> = all
         .iter()
         .map(|it| it.name())

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use trireme_decide::{Action, Change, ObjectKey, Plan, View, schedule};
+use trireme_controllers::{Action, Change, ObjectKey, Plan, View, schedule};
 use trireme_model::kinds;
 
-use trireme_reference::cluster::World;
-use trireme_reference::cluster::invariants::{bound_once, not_overcommitted};
+use trireme_reference_model::cluster::World;
+use trireme_reference_model::cluster::invariants::{bound_once, not_overcommitted};
 
 pub fn node(name: &str, extra: Value) -> Value {
     let mut node = json!({

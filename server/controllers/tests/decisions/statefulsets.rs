@@ -1,10 +1,10 @@
 //! StatefulSets whose claims go while they are needed, and whose pods do not begin with zero.
 
 use serde_json::{Value, json};
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::volumes::LOCAL_PATH;
 use trireme_model::{kinds, meta};
-use trireme_reference::cluster::{World, is_ready};
+use trireme_reference_model::cluster::{World, is_ready};
 
 fn world(seed: u64) -> World {
     let mut world = World::new(seed);

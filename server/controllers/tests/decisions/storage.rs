@@ -1,10 +1,10 @@
 //! Pods with claims: where they may go, what is made for them on the way, and what they say while they wait.
 
 use serde_json::{Value, json};
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::kinds;
 use trireme_model::volumes::{LOCAL_PATH, SELECTED_NODE};
-use trireme_reference::cluster::{World, at};
+use trireme_reference_model::cluster::{World, at};
 
 fn class(name: &str, provisioner: &str, mode: &str) -> Value {
     json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": name},

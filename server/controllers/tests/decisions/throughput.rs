@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use trireme_decide::{Action, Change, ObjectKey, View, schedule};
+use trireme_controllers::{Action, Change, ObjectKey, View, schedule};
 use trireme_model::kinds;
 
 const NODES: usize = 5000;

@@ -116,7 +116,9 @@ impl Series {
     ) -> io::Result<PathBuf> {
         std::fs::create_dir_all(&self.schedule.directory)?;
         let path = self.reserve(now)?;
-        if let Err(error) = trireme_files::fill(&path, write).and_then(|()| Backup::open(&path)) {
+        if let Err(error) =
+            trireme_atomic_file::fill(&path, write).and_then(|()| Backup::open(&path))
+        {
             std::fs::remove_file(&path).ok();
             return Err(error);
         }
@@ -128,13 +130,13 @@ impl Series {
         Ok(path)
     }
 
-    /// Returns an unused file name, reserved by creating the temporary file that `trireme_files::fill` writes.
+    /// Returns an unused file name, reserved by creating the temporary file that `trireme_atomic_file::fill` writes.
     fn reserve(&self, now: Timestamp) -> io::Result<PathBuf> {
         for seconds in 0..MAX_NAME_ATTEMPTS {
             let time = (now + SignedDuration::from_secs(seconds)).strftime(TIME);
             let name = format!("{}-{time}{EXTENSION}", self.server);
             let path = self.schedule.directory.join(&name);
-            let temporary = path.with_file_name(name + trireme_files::BESIDE);
+            let temporary = path.with_file_name(name + trireme_atomic_file::BESIDE);
             let mut options = OpenOptions::new();
             options.write(true).create_new(true).mode(0o600);
             match options.open(&temporary) {

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::networking::v1 as networking;
 use serde_json::{Value, json};
-use trireme_decide::{Action, Intent, Subresource};
+use trireme_controllers::{Action, Intent, Subresource};
 use trireme_model::kinds;
 
 use crate::gateway::ingress::{Ingress, all};

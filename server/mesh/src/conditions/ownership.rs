@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use trireme_decide::{EventKind, EventRecord, Regarding};
+use trireme_controllers::{EventKind, EventRecord, Regarding};
 use trireme_model::istio::host_ownership::{GRANT_ANNOTATION, MODE_ANNOTATION, OWNERS_ANNOTATION};
 use trireme_model::kinds;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
-use trireme_decide::{Action, EventKind, EventRecord, Intent, Plan, Regarding, Subresource};
+use trireme_controllers::{Action, EventKind, EventRecord, Intent, Plan, Regarding, Subresource};
 use trireme_model::istio::{self, Condition};
 use trireme_model::kinds::Kind;
 

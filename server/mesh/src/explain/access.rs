@@ -3,13 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 
 use trireme_model::istio::AuthorizationAction;
-use trireme_proxy_decide::access::{self, Asking};
-use trireme_proxy_decide::config::{
+use trireme_proxy_core::access::{self, Asking};
+use trireme_proxy_core::config::{
     AccessAction, AccessRules, Filter, FilterChain, Guard, HttpFilter,
 };
-use trireme_proxy_decide::exchange::PeerCertificate;
-use trireme_proxy_decide::metadata::Metadata;
-use trireme_proxy_decide::token;
+use trireme_proxy_core::exchange::PeerCertificate;
+use trireme_proxy_core::metadata::Metadata;
+use trireme_proxy_core::token;
 use trireme_xds::parse::{self, Parsed};
 
 use super::{Explanation, Request};

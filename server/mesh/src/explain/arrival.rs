@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use trireme_model::istio::ClientTlsMode;
-use trireme_proxy_decide::exchange::PeerCertificate;
-use trireme_proxy_decide::route::Place;
+use trireme_proxy_core::exchange::PeerCertificate;
+use trireme_proxy_core::route::Place;
 
 use super::access::{Visit, address, former_policy};
 use super::{Explanation, Request, object_name};

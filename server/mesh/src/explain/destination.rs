@@ -1,6 +1,6 @@
 //! Where a route leads, and what holds on the way there.
 
-use trireme_proxy_decide::config::{FaultAbort, FaultDelay, FaultPolicy, Fraction};
+use trireme_proxy_core::config::{FaultAbort, FaultDelay, FaultPolicy, Fraction};
 use trireme_xds::metadata;
 
 use super::{Explanation, length};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::istio::gateway_api::{Gateway, GatewayClass, ReferenceGrant, Route};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;

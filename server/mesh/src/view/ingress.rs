@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::networking::v1 as networking;
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::ingress::classes::Class;
 use trireme_model::kinds::DEFAULT_INGRESS_CLASS_ANNOTATION;
 

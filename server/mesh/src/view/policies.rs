@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1 as core;
 use serde_json::Value;
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::istio::{Object, Targeted};
 use trireme_model::kinds::Kind;
 

@@ -1,7 +1,7 @@
 //! What of an EndpointSlice the mesh needs.
 
 use k8s_openapi::api::discovery::v1 as discovery;
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 
 use crate::family::Family;
 

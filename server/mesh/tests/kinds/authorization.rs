@@ -4,10 +4,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::support::{mesh, workload};
 use trireme_mesh::{Kind, Subscription};
-use trireme_proxy_decide::access::{Asking, refusal};
-use trireme_proxy_decide::config::{Filter, FilterChain, Guard, HttpFilter};
-use trireme_proxy_decide::exchange::PeerCertificate;
-use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_core::access::{Asking, refusal};
+use trireme_proxy_core::config::{Filter, FilterChain, Guard, HttpFilter};
+use trireme_proxy_core::exchange::PeerCertificate;
+use trireme_proxy_core::head::RequestHead;
 use trireme_xds::parse::{self, Parsed};
 
 const BASE: &str = include_str!("../golden/base.yaml");

@@ -8,8 +8,8 @@ use crate::scenarios::workload;
 use crate::{file, mesh_of, objects, support};
 
 const TYPES: [&str; 2] = [
-    include_str!("../../../../model/src/istio/mesh_config.rs"),
-    include_str!("../../../../model/src/istio/mesh_config/providers.rs"),
+    include_str!("../../../../lib/model/src/istio/mesh_config.rs"),
+    include_str!("../../../../lib/model/src/istio/mesh_config/providers.rs"),
 ];
 
 /// Every field below `path`, as the pointer to its holder and its name.

@@ -1,6 +1,6 @@
 //! Which HTTP is spoken to a port that does not say.
 
-use trireme_proxy_decide::config::HttpProtocol;
+use trireme_proxy_core::config::HttpProtocol;
 use trireme_xds::parse::{self, Parsed};
 
 use crate::scenarios::workload;

@@ -10,7 +10,7 @@
 use trireme_mesh::conditions::{findings, plan, warnings};
 use trireme_mesh::explain::{Request, route};
 use trireme_mesh::{Mesh, Workload};
-use trireme_proxy_decide::head::RequestHead;
+use trireme_proxy_core::head::RequestHead;
 
 use crate::{file, mesh_of, objects, support};
 

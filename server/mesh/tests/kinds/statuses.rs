@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use trireme_decide::Action;
+use trireme_controllers::Action;
 use trireme_mesh::conditions::plan;
 
 use crate::{mesh_of, objects};

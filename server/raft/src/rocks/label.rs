@@ -77,7 +77,7 @@ impl Label {
     /// Replaces it whole and durably.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         let text = serde_json::to_vec_pretty(self)?;
-        trireme_files::replace(&directory.join(NAME), &text)
+        trireme_atomic_file::replace(&directory.join(NAME), &text)
     }
 
     /// Whether this store is for this owner, and as it was when it was closed.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
-use trireme_decide::{ObjectKey, PodUsage};
+use trireme_controllers::{ObjectKey, PodUsage};
 use trireme_model::volumes::{LOCAL_PATH, NODE_LABEL};
 use trireme_model::{kinds, meta};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Map, Value, json};
-use trireme_decide::{Action, Change, Intent, ObjectKey, Subresource};
+use trireme_controllers::{Action, Change, Intent, ObjectKey, Subresource};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::status::FieldError;
 use trireme_model::{defaults, devices, metallb, schema, strategy, validate};

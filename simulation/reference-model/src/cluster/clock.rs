@@ -1,7 +1,7 @@
 //! Time that goes from one event to the next: what is due, what ends, and the nodes' signs of life in between.
 
 use jiff::SignedDuration;
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::kinds;
 
 use super::World;

@@ -3,7 +3,7 @@
 //! A node says which volumes it uses, and mounts one when its own status has it among the attached ones, too.
 
 use serde_json::{Value, json};
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::volumes::status_name;
 use trireme_model::{kinds, meta};
 

@@ -1,7 +1,7 @@
 //! Evictions: deletions that ask the pod's budget first, and take their share of it.
 
 use serde_json::{Value, json};
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::selector::LabelSelector;
 use trireme_model::{kinds, meta};
 

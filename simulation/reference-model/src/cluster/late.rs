@@ -1,7 +1,7 @@
 //! What was on its way when a leader died: it arrives at any later moment, while another one leads. Whatever it rests on has
 //! to be in it: uid, version, name.
 
-use trireme_decide::{Action, Intent};
+use trireme_controllers::{Action, Intent};
 use trireme_model::meta;
 
 use super::World;

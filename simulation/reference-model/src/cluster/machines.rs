@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
-use trireme_decide::ObjectKey;
+use trireme_controllers::ObjectKey;
 use trireme_model::volumes::ephemeral_claim;
 use trireme_model::{kinds, meta};
 

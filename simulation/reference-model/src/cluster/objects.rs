@@ -1,7 +1,7 @@
 //! What a test or a workload asks of the cluster and puts into it.
 
 use serde_json::{Value, json};
-use trireme_decide::{ObjectKey, Plan};
+use trireme_controllers::{ObjectKey, Plan};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::volumes::DIRECTORY;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use serde_json::{Value, json};
-use trireme_decide::{Action, Change, ObjectKey, View, schedule};
+use trireme_controllers::{Action, Change, ObjectKey, View, schedule};
 use trireme_model::kinds::{self, Kind};
 
 use super::workloads::{BEFORE, PRIORITY, Workload};

@@ -1,7 +1,7 @@
 //! The tests' storage driver as the program of a pod: `storage-driver NAME NODE`.
 
 use anyhow::{Result, bail};
-use folder_driver::Driver;
+use csi_driver::Driver;
 use tokio::signal::unix::{SignalKind, signal};
 
 #[tokio::main(flavor = "current_thread")]

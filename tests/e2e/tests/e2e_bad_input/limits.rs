@@ -1,4 +1,4 @@
-//! Input limits on a real server. `model/tests/limits` tests each limit with caps on CPU time and memory.
+//! Input limits on a real server. `lib/model/tests/limits` tests each limit with caps on CPU time and memory.
 
 use std::time::{Duration, Instant};
 

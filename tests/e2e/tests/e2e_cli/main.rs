@@ -70,7 +70,7 @@ fn shows_its_version_everywhere(cluster: &Cluster) -> Result<()> {
     // Not compared with HEAD, which may have moved since the build.
     let is_known = |name: &str| {
         let mut git = Command::new("git");
-        succeeds(git.args(["--git-dir=../.git", "cat-file", "-e", name])).is_ok()
+        succeeds(git.args(["--git-dir=../../.git", "cat-file", "-e", name])).is_ok()
     };
     ensure!(is_known(commit) == is_known("HEAD"), "{printed}");
     let semver = match commit {

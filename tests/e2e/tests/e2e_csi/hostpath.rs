@@ -126,7 +126,7 @@ const SIDECARS_PATIENCE: Duration = Duration::from_secs(180);
 
 /// The folder with all of it, or a line that says what is not shown without it.
 fn sources() -> Option<PathBuf> {
-    let beside = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/csi");
+    let beside = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/csi");
     let folder = std::env::var_os("TRIREME_CSI_SOURCES").map_or(beside, PathBuf::from);
     let programs = PROGRAMS.map(|program| folder.join("bin").join(program));
     let manifests = MANIFESTS.map(|manifest| folder.join(manifest));

@@ -1,5 +1,5 @@
 //! The API beside others' word on it: kube-apiserver, a controller of Kubernetes' own and one of kube-rs, PyPI's kubernetes-validate, and the manifests of
-//! well-known operators. The programs in `tests/parity` say what is compared.
+//! well-known operators. The programs in `tests/apiserver-parity` say what is compared.
 //!
 //! Kubernetes' programs and the operators' repositories are no part of ours. Where the folder with them is missing, the test says so.
 
@@ -36,7 +36,7 @@ fn run(peer: &str, program: &str, arguments: &[&OsStr]) -> Result<()> {
         .arg("-B")
         .arg(
             Path::new(env!("CARGO_MANIFEST_DIR"))
-                .join("parity")
+                .join("../apiserver-parity")
                 .join(program),
         )
         .arg(cluster.data().join("kubeconfig"))
@@ -121,7 +121,7 @@ fn a_controller_of_kube_rs_reconciles() -> Result<()> {
     let cluster = Cluster::up(&UP)?;
     let status = Command::new(env!("CARGO"))
         .args(["run", "--locked", "--quiet"])
-        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("parity/controller"))
+        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../apiserver-parity/controller"))
         .env("CARGO_TARGET_DIR", peers().join("kube-rs"))
         .env("KUBECONFIG", cluster.data().join("kubeconfig"))
         .status()?;

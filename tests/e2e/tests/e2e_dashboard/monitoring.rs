@@ -17,7 +17,7 @@ use crate::{PATIENCE, Running, Shop};
 const ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 9090));
 
 pub fn file(name: &str) -> Result<PathBuf> {
-    Ok(std::fs::canonicalize("../packaging/monitoring")?.join(name))
+    Ok(std::fs::canonicalize("../../packaging/monitoring")?.join(name))
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

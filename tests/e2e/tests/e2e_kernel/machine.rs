@@ -56,7 +56,7 @@ fn source(path: &str) -> PathBuf {
 
 /// The folder with kernel and emulator. The first time it takes this machine's own network.
 pub fn fetch() -> Result<PathBuf> {
-    output(&mut Command::new(source("../scripts/kernel.sh"))).map(PathBuf::from)
+    output(&mut Command::new(source("../../scripts/kernel.sh"))).map(PathBuf::from)
 }
 
 pub struct Machine {

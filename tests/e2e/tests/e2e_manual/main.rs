@@ -258,7 +258,7 @@ fn every_command_is_in_the_manual() -> Result<()> {
         .output()?;
     let help = String::from_utf8(output.stdout)?;
     let (_, list) = help.split_once("Commands:\n").context("commands")?;
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/commands.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/commands.md");
     let page = std::fs::read_to_string(path)?;
     let commands = list.lines().take_while(|line| !line.is_empty());
     for line in commands.filter(|line| !line.starts_with("  help")) {

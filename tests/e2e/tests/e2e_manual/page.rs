@@ -19,7 +19,7 @@ pub struct Block {
 impl Page {
     pub fn read(name: &str, machines: &[&str]) -> Result<Page> {
         let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("../docs")
+            .join("../../docs")
             .join(name);
         let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
         let mut parts = vec![(String::new(), Vec::new())];

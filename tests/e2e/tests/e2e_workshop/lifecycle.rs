@@ -45,7 +45,7 @@ pub fn injection(all: &Workshop) -> Result<()> {
 
 /// A pod that ends by itself is complete although its proxy would go on.
 pub fn job(all: &Workshop, busybox: &str) -> Result<()> {
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("workshop/job.yaml");
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../manifests/job.yaml");
     let text = std::fs::read_to_string(path)?.replace("IMAGE", busybox);
     all.kubectl.apply(&text)?;
     eventually("the job is complete", PATIENCE, || {

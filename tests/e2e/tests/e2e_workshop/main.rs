@@ -1,6 +1,6 @@
 //! The workshop: what its slides show of traffic management, resiliency and security, by stock kubectl, on a
 //! cluster of `trireme up`; two services, the second in three versions, from the built-in image.
-//! The manifests are in `tests/workshop/`. `WORKSHOP_PARTS=gateway,split` runs only those parts.
+//! The manifests are in `tests/manifests/`. `WORKSHOP_PARTS=gateway,split` runs only those parts.
 
 mod authority;
 mod egress;

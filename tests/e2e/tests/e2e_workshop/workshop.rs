@@ -324,7 +324,7 @@ impl Workshop {
 
 fn manifest(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("workshop")
+        .join("../manifests")
         .join(format!("{name}.yaml"))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! In: bytes of somebody else's choosing. Out: nothing, or a panic that names the broken promise. `cargo fuzz`
 //! searches for such bytes (scripts/fuzz.sh); `tests/mutations.rs` tries some from a fixed seed on every run of the
-//! tests. `fuzz/corpus` holds where both begin, and what once broke a promise.
+//! tests. `tests/fuzz/corpus` holds where both begin, and what once broke a promise.
 //!
 //! Not here: what serde_json, prost, hyper, rustls and hickory parse by themselves.
 

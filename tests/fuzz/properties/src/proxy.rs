@@ -3,9 +3,9 @@
 use trireme_proxy::client_hello::{MAX_BYTES, Peeked, peek};
 use trireme_proxy::detect::{Detected, http, is_tls};
 use trireme_proxy::xds::Known;
-use trireme_proxy_decide::Nanos;
-use trireme_proxy_decide::config::Snapshot;
-use trireme_proxy_decide::upstream::Live;
+use trireme_proxy_core::Nanos;
+use trireme_proxy_core::config::Snapshot;
+use trireme_proxy_core::upstream::Live;
 use trireme_xds::pb::google::protobuf::Any;
 use trireme_xds::{Kind, parse};
 

@@ -73,7 +73,7 @@ pub fn policy(object: &Policy, report: &mut Report) {
                     report.check(
                         &path,
                         regex.as_str(),
-                        trireme_pattern::compile_whole(regex).map(drop),
+                        trireme_re2::compile_whole(regex).map(drop),
                     );
                 } else if *paths == PathMatch::default() {
                     report.required(

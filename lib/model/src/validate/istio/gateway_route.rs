@@ -105,7 +105,7 @@ fn backend(named: &Reference, path: &str, report: &mut Report) {
 }
 
 fn regex(text: &str) -> Result<(), String> {
-    trireme_pattern::compile_whole(text).map(drop)
+    trireme_re2::compile_whole(text).map(drop)
 }
 
 fn plain_path(text: &str) -> Result<(), String> {

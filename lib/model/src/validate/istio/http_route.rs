@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use trireme_pattern::compile_whole;
+use trireme_re2::compile_whole;
 
 use super::host::Check;
 use super::virtual_service::{destination, weighted};

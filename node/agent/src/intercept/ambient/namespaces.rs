@@ -70,8 +70,9 @@ pub(super) async fn follow(agent: &Agent) {
 
 async fn take(agent: &Agent, names: &BTreeSet<String>) {
     let directory = &agent.ambient.directory;
-    let written = order::make_directory(directory)
-        .and_then(|()| trireme_files::replace(&directory.join(FILE), &serde_json::to_vec(names)?));
+    let written = order::make_directory(directory).and_then(|()| {
+        trireme_atomic_file::replace(&directory.join(FILE), &serde_json::to_vec(names)?)
+    });
     if let Err(error) = written {
         tracing::warn!(%error, "the mesh's namespaces were not kept");
     }

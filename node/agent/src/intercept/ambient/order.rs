@@ -83,7 +83,7 @@ impl Order {
         ] {
             let path = root.join(name);
             if !std::fs::read_to_string(&path).is_ok_and(|now| now == text) {
-                trireme_files::replace_soon(&path, text.as_bytes())?;
+                trireme_atomic_file::replace_soon(&path, text.as_bytes())?;
             }
         }
         if exists(directory) {
@@ -95,7 +95,7 @@ impl Order {
             make_directory(copy.parent().unwrap_or(&root))?;
             std::fs::copy(found, copy)?;
         }
-        trireme_files::replace_soon(&directory.join(ORDER), self.told.to_string().as_bytes())
+        trireme_atomic_file::replace_soon(&directory.join(ORDER), self.told.to_string().as_bytes())
     }
 }
 

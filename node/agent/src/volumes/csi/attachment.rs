@@ -9,7 +9,7 @@ use std::time::Duration;
 use trireme_model::kinds;
 use trireme_model::typed::Typed;
 use trireme_model::volumes::{attachment_name, status_name};
-use trireme_node_decide::drivers::may_mount;
+use trireme_node_lifecycle::drivers::may_mount;
 
 /// The kubelet's limit. The controller goes on, and the pod's next try finds what it has done.
 const LIMIT: Duration = Duration::from_secs(120);

@@ -16,8 +16,8 @@ use trireme_client::{Change, Informer, InformerOptions, PatchType};
 use trireme_model::typed::Typed;
 use trireme_model::volumes::claim_of;
 use trireme_model::{kinds, meta};
-use trireme_node_decide::EventRecord;
-use trireme_node_decide::drivers::{grown, is_to_grow};
+use trireme_node_lifecycle::EventRecord;
+use trireme_node_lifecycle::drivers::{grown, is_to_grow};
 use trireme_proto::csi::{CapacityRange, NodeExpandVolumeRequest};
 
 /// Pauses before a driver that could not do it is asked again; they double.

@@ -35,8 +35,8 @@ use trireme_client::Client;
 use trireme_model::kinds;
 use trireme_model::typed::Typed;
 use trireme_model::volumes::{digest, status_name};
-use trireme_node_decide::EventRecord;
-use trireme_node_decide::drivers::DriverVolume;
+use trireme_node_lifecycle::EventRecord;
+use trireme_node_lifecycle::drivers::DriverVolume;
 use trireme_proto::csi::volume_capability::access_mode::Mode;
 use trireme_proto::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 use trireme_proto::csi::{

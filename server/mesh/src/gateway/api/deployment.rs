@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use trireme_decide::{Action, Propagation};
+use trireme_controllers::{Action, Propagation};
 use trireme_model::istio::gateway_api::{Gateway, NAME_LABEL};
 use trireme_model::kinds::{self, Kind};
 

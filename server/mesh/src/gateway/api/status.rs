@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use trireme_decide::{Action, EventKind, EventRecord, Intent, Regarding, Subresource};
+use trireme_controllers::{Action, EventKind, EventRecord, Intent, Regarding, Subresource};
 use trireme_model::istio::Object;
 use trireme_model::istio::gateway_api::{CONTROLLER, GROUP, GatewayClass, Listener};
 use trireme_model::kinds::{self, Kind};
