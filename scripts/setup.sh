@@ -23,6 +23,7 @@ skopeo|copies images into the registry
 busybox-static|the content of those images
 etcd-server|the peer of the store benchmark
 etcd-client|the same
+zstd|unpacks released binaries and conda packages
 python3-venv|the Python client of Kubernetes
 openssl|certificates as people ask for them
 apache2-utils|passwords for that registry

@@ -30,7 +30,7 @@ part() {
   "$@" || status=$?
   names+=("$name"); times+=($((SECONDS - begin)))
   if [ "$status" = 0 ]; then results+=(passed)
-  elif [ "$status" = 75 ]; then results+=('not run, see above'); skipped=$((skipped + 1))
+  elif [ "$status" = 75 ]; then results+=('skipped, see above'); skipped=$((skipped + 1))
   else results+=("FAILED ($status)"); failed=$((failed + 1)); fi
 }
 
@@ -57,8 +57,8 @@ part 'clippy' cargo clippy --locked --release --workspace --all-targets -- -D wa
 part 'purity' cargo run --locked --release --quiet --package xtask -- tidy
 part 'licences' cargo run --locked --release --quiet --package xtask -- licences
 part 'build' scripts/build.sh tests
-part 'unit and property tests' scripts/programs.sh 3 kept --exclude e2e --exclude envoy-parity --tests --
 part 'stock clients' finished peers
+part 'unit and property tests' scripts/programs.sh 3 kept --exclude e2e --exclude envoy-parity --tests --
 begin simulation scripts/simulate.sh "$mode"
 part 'Envoy parity' cargo test --locked --release --workspace --test oracle --no-fail-fast -- --nocapture
 part 'simulation' finished simulation
@@ -101,6 +101,9 @@ for index in "${!names[@]}"; do
   total=$((total + times[index]))
 done
 printf '%-28s %8d\n' all "$total"
+# Tests with a missing prerequisite report themselves through the crate in tests/skip.
+mapfile -t skipped_tests < <(sed -n 's/^SKIPPED //p' "$log" | sort -u)
+[ ${#skipped_tests[@]} = 0 ] || printf 'skipped: %s\n' "${skipped_tests[@]}"
 [ "$failed" = 0 ] || failures
-printf '%d passed, %d failed, %d skipped\n' $((${#names[@]} - failed - skipped)) "$failed" "$skipped"
+printf '%d passed, %d failed, %d skipped\n' $((${#names[@]} - failed - skipped)) "$failed" $((skipped + ${#skipped_tests[@]}))
 [ "$failed" = 0 ]

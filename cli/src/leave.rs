@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn mounted_volumes_are_unmounted_and_not_emptied() {
         if !nix::unistd::geteuid().is_root() {
-            eprintln!("skipped: mounting needs root");
+            trireme_skip::skip("mounting requires root");
             return;
         }
         let scratch = tempfile::tempdir().expect("directory");

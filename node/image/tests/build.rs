@@ -66,7 +66,7 @@ struct Stand {
 impl Stand {
     async fn new(registries: &str) -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
-            println!("skipped: unpacking needs root");
+            trireme_skip::skip("unpacking image layers requires root");
             return None;
         }
         let scratch = tempfile::tempdir().expect("directory");

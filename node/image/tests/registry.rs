@@ -13,7 +13,7 @@ use trireme_image::{Image, ImageError, ImageStore, PullSecrets, Registries, reso
 fn is_root() -> bool {
     let root = rustix::process::geteuid().is_root();
     if !root {
-        println!("skipped: unpacking needs root");
+        trireme_skip::skip("unpacking image layers requires root");
     }
     root
 }

@@ -295,7 +295,7 @@ fn clients() -> Vec<Client> {
         }
     }
     if clients.is_empty() {
-        eprintln!("skipped: no kubectl");
+        trireme_skip::skip("kubectl is not installed; run scripts/peers.sh");
     }
     clients
 }
@@ -381,7 +381,7 @@ fn terminals_tell_their_size() {
         );
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let Ok(mut child) = command.spawn() else {
-            eprintln!("skipped: no script(1)");
+            trireme_skip::skip("script(1) is not installed");
             return;
         };
         let mut stdin = child.stdin.take().unwrap();

@@ -100,6 +100,7 @@ const RANK: &[(&str, u8)] = &[
     ("envoy-parity", 8),
     ("jepsen", 9),
     ("trireme-fuzz", 8),
+    ("trireme-skip", 0),
     ("configmaps", 4),
 ];
 

@@ -91,10 +91,17 @@ fn bootstrap_of(mesh: &Mesh, who: &Workload) -> Bootstrap {
 
 #[test]
 fn envoy_accepts_what_golden_files_become() {
-    let Ok(envoy) = std::env::var("ENVOY") else {
-        println!("ENVOY is not set: Envoy is not asked");
-        return;
-    };
+    let variable = |name| std::env::var(name).ok();
+    let peers = variable("TRIREME_PEERS").unwrap_or_else(|| {
+        format!(
+            "{}/.cache/trireme/peers",
+            variable("HOME").unwrap_or_default()
+        )
+    });
+    let envoy = variable("ENVOY").unwrap_or_else(|| format!("{peers}/envoy/bin/envoy"));
+    if !Path::new(&envoy).exists() {
+        return trireme_skip::skip(format!("{envoy} is missing; run scripts/peers.sh"));
+    }
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let base = std::fs::read_to_string(folder.join("base.yaml")).expect("base.yaml");
     let scratch = std::env::temp_dir().join(format!("trireme-mesh-envoy-{}", std::process::id()));

@@ -71,7 +71,7 @@ async fn full_disks_refuse_writes_serve_reads_and_recover() {
         match Tmpfs::mount(&fleet.path(id), 160) {
             Some(disk) => disks.push(disk),
             None => {
-                println!("skipped: mounting needs root");
+                trireme_skip::skip("mounting requires root");
                 return;
             }
         }
@@ -197,7 +197,7 @@ fn a_disk_that_is_full_to_the_last_byte_is_an_error() {
     let directory = tempfile::tempdir().unwrap();
     let store = directory.path().join("store");
     let Some(_disk) = Tmpfs::mount(&store, 64) else {
-        println!("skipped: mounting needs root");
+        trireme_skip::skip("mounting requires root");
         return;
     };
     let write = |engine: &RocksEngine, number: u64| {

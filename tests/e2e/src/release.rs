@@ -36,10 +36,10 @@ pub fn find(commit: &str, name: &str, shows: &str) -> Option<PathBuf> {
     let places = [kept, shared].map(|folder| folder.join(commit).join(name));
     let found = places.iter().find(|path| path.exists()).cloned();
     if found.is_none() {
-        println!(
-            "NOT SHOWN: {shows}: {} is missing (TRIREME_RELEASES names the folder that holds {commit}/)",
+        trireme_skip::skip(format!(
+            "{shows}: {} is missing; set TRIREME_RELEASES to a directory that contains {commit}/",
             places[1].display()
-        );
+        ));
     }
     found
 }

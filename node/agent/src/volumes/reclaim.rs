@@ -216,7 +216,7 @@ mod tests {
     fn no_file_is_deleted_through_a_mount() {
         use nix::mount::{MsFlags, mount, umount};
         if !nix::unistd::geteuid().is_root() {
-            eprintln!("skipped: mounting needs root");
+            trireme_skip::skip("mounting requires root");
             return;
         }
         let root = tempfile::tempdir().unwrap();

@@ -90,7 +90,7 @@ async fn a_running_pod_is_resized() {
 
 async fn a_pod_has_users_of_its_own() {
     if !trireme_container::can_have_users() {
-        return println!("skipped: this host has no user namespaces that pods can use");
+        return trireme_skip::skip("this host does not support user namespaces for pods");
     }
     let stand = Stand::new().await;
     let settings =

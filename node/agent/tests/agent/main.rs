@@ -49,7 +49,7 @@ fn main() -> ExitCode {
         _ => {}
     }
     if !nix::unistd::geteuid().is_root() {
-        println!("skipped: real containers need root");
+        trireme_skip::skip("running containers requires root");
         return ExitCode::SUCCESS;
     }
     enter_namespaces();

@@ -28,7 +28,7 @@ fn main() -> ExitCode {
     }
     // SAFETY: plain system call.
     if unsafe { libc::geteuid() } != 0 {
-        println!("skipped: real containers need root");
+        trireme_skip::skip("running containers requires root");
         return ExitCode::SUCCESS;
     }
     let filter = args.iter().skip(1).find(|a| !a.starts_with('-'));

@@ -32,7 +32,7 @@ async fn sandbox(stand: &Stand, first: u32) -> PodSandbox {
 
 async fn root_is_nobody_outside() {
     if !can_have_users() {
-        return println!("skipped: this host has no user namespaces that pods can use");
+        return trireme_skip::skip("this host does not support user namespaces for pods");
     }
     let stand = Stand::new().await;
     let sandbox = sandbox(&stand, FIRST).await;

@@ -59,7 +59,11 @@ impl Layer {
 }
 
 fn is_root() -> bool {
-    rustix::process::geteuid().is_root()
+    let root = rustix::process::geteuid().is_root();
+    if !root {
+        trireme_skip::skip("unpacking image layers requires root");
+    }
+    root
 }
 
 #[test]

@@ -24,7 +24,7 @@ pub fn ip(text: &str) -> Ipv4Addr {
 pub fn is_root() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
-        eprintln!("skipped: network namespaces need root");
+        trireme_skip::skip("creating network namespaces requires root");
     }
     root
 }

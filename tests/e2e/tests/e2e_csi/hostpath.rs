@@ -134,10 +134,10 @@ fn sources() -> Option<PathBuf> {
     let Some(missing) = all.find(|path| !path.is_file()) else {
         return Some(folder);
     };
-    println!(
-        "NOT SHOWN: the example driver of the Container Storage Interface: {} is missing",
+    trireme_skip::skip(format!(
+        "{} is missing; set TRIREME_CSI_SOURCES to a build of the CSI hostpath driver",
         missing.display()
-    );
+    ));
     None
 }
 

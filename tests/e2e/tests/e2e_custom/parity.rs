@@ -15,17 +15,18 @@ use super::PATIENCE;
 
 const UP: [&str; 5] = ["--servers", "1", "--nodes", "0", "--no-sample"];
 
-/// The folder that a variable names, if it holds these.
-fn folder(variable: &str, wanted: &[&str]) -> Option<PathBuf> {
-    let folder = std::env::var_os(variable).map(PathBuf::from);
-    let found = folder.filter(|folder| wanted.iter().all(|it| folder.join(it).exists()));
-    if found.is_none() {
-        println!(
-            "not shown: {variable} names no folder with {}",
+/// Returns the directory in `variable`, or else that of `peer`, if it contains all of `wanted`. Otherwise reports a skip.
+fn folder(variable: &str, peer: &str, wanted: &[&str]) -> Option<PathBuf> {
+    let folder = std::env::var_os(variable).map_or_else(|| peers().join(peer), PathBuf::from);
+    let found = wanted.iter().all(|it| folder.join(it).exists());
+    if !found {
+        trireme_skip::skip(format!(
+            "{} does not contain {}; set {variable} (see CONTRIBUTING.md)",
+            folder.display(),
             wanted.join(", ")
-        );
+        ));
     }
-    found
+    found.then_some(folder)
 }
 
 /// Runs a program by the Python of one of the peers, against a cluster of its own. That has no nodes, so no image is fetched.
@@ -50,7 +51,11 @@ fn run(peer: &str, program: &str, arguments: &[&OsStr]) -> Result<()> {
 #[test]
 #[ignore = "fourteen thousand writes to two servers; scripts/test.sh long runs it"]
 fn writes_are_judged_as_kube_apiserver_judges_them() -> Result<()> {
-    match folder("TRIREME_KUBERNETES", &["kube-apiserver", "etcd"]) {
+    match folder(
+        "TRIREME_KUBERNETES",
+        "kubernetes",
+        &["kube-apiserver", "etcd"],
+    ) {
         Some(programs) => run("python", "compare.py", &[programs.as_os_str()]),
         None => Ok(()),
     }
@@ -67,7 +72,7 @@ fn drawn_objects_are_well_formed_where_kubernetes_validate_says_so() -> Result<(
 fn three_operators_install_as_they_are() -> Result<()> {
     let operators = ["cert-manager", "cloudnative-pg", "prometheus-operator"];
     let programs = peers().join("kubectl-1.37");
-    match folder("TRIREME_OPERATORS", &operators) {
+    match folder("TRIREME_OPERATORS", "operators", &operators) {
         Some(sources) => run(
             "python",
             "operators.py",
@@ -84,7 +89,7 @@ fn three_operators_install_as_they_are() -> Result<()> {
 fn a_controller_of_client_go_reconciles() -> Result<()> {
     const PROGRAM: &str = "kube-controller-manager";
     const MARK: &str = "node.alpha.kubernetes.io/ttl";
-    let Some(programs) = folder("TRIREME_KUBERNETES", &[PROGRAM]) else {
+    let Some(programs) = folder("TRIREME_KUBERNETES", "kubernetes", &[PROGRAM]) else {
         return Ok(());
     };
     let cluster = Cluster::up(&UP)?;

@@ -108,6 +108,7 @@ fn limits_of_all(kubectl: &Kubectl, image: &str) -> Result<()> {
 /// A profile that the host cannot enforce keeps the pod from running without it.
 fn confinement(kubectl: &Kubectl, image: &str) -> Result<()> {
     if std::path::Path::new("/sys/module/apparmor").exists() {
+        trireme_skip::skip("rejecting an AppArmor profile requires a host without AppArmor");
         return Ok(());
     }
     let profile = "  securityContext: {appArmorProfile: {type: RuntimeDefault}}\n";

@@ -132,7 +132,7 @@ fn until(client: &ArpSocket, node: Hardware) -> Duration {
 fn is_root() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
-        eprintln!("skipped: network namespaces need root");
+        trireme_skip::skip("creating network namespaces requires root");
     }
     root
 }

@@ -1,0 +1,52 @@
+//! Reports tests that cannot run because a prerequisite is missing.
+//!
+//! Rust's test harness has no way to skip a test at run time, and it hides the output of a test that passes. [`skip`]
+//! therefore writes a `SKIPPED` line past the harness's capture. `scripts/test.sh` collects these lines, lists them in its
+//! summary and counts them as skipped.
+
+#![forbid(unsafe_code)]
+
+use std::fmt::Display;
+use std::io::Write;
+
+/// Reports the calling test, or the part of it that `reason` names, as skipped. The caller then returns early.
+pub fn skip(reason: impl Display) {
+    let program = std::env::args().next().unwrap_or_default();
+    let line = report(&program, std::thread::current().name(), &reason.to_string());
+    // The harness captures `eprintln!`, but not direct writes.
+    let _ = std::io::stderr().write_all(line.as_bytes());
+}
+
+/// Formats one report. It starts on a new line because the harness may have printed `test NAME ... ` already.
+fn report(program: &str, thread: Option<&str>, reason: &str) -> String {
+    let file = program.rsplit('/').next().unwrap_or(program);
+    // Cargo appends a hash to the name of a test binary.
+    let binary = file.rsplit_once('-').map_or(file, |(name, _)| name);
+    let reason = reason.replace('\n', " ");
+    // The harness names each thread after its test.
+    match thread.filter(|name| *name != "main") {
+        Some(test) => format!("\nSKIPPED {binary}::{test}: {reason}\n"),
+        None => format!("\nSKIPPED {binary}: {reason}\n"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::report;
+
+    #[test]
+    fn report_is_one_line_with_the_binary_the_test_and_the_reason() {
+        assert_eq!(
+            report(
+                "/target/deps/e2e_csi-0a1b",
+                Some("hostpath::mounts"),
+                "no\ndriver"
+            ),
+            "\nSKIPPED e2e_csi::hostpath::mounts: no driver\n"
+        );
+        assert_eq!(
+            report("real-0a1b", Some("main"), "requires root"),
+            "\nSKIPPED real: requires root\n"
+        );
+    }
+}
