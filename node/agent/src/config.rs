@@ -24,7 +24,7 @@ pub struct BuiltinImage {
     pub layer: Vec<u8>,
 }
 
-/// Everything an agent needs to know; see [`crate::run`].
+/// Everything an agent needs to know; see `run`.
 #[derive(Clone, Debug)]
 pub struct AgentConfig {
     /// The node's name; the client certificate must be for `system:node:<name>`.

@@ -4,13 +4,33 @@
 //! decisions from `trireme-node-lifecycle`. **Out:** containers (`trireme-container`), images
 //! (`trireme-image`), networks with their rules (`trireme-network`), the pods' statuses and
 //! events, the Node object and its lease, and an HTTPS server for logs, exec, port-forward and what is used. Device plugins
-//! register at a socket in the node's own kubelet directory; drivers of storage and of claimed devices are found there (`plugins`).
+//! register at a socket in the node's own kubelet directory; drivers of storage and of claimed devices are found there (`plugin_watcher`).
 //!
-//! **Shape.** [`run`] opens everything and starts one task for each concern (`agent`). `pods`
+//! **Shape.** [`run`] opens everything and starts one task for each concern (`agent`). `pod::dispatcher`
 //! follows the API and owns one `worker` for each pod; a worker decides, begins each action in a
 //! task of its own (`execute`), takes in what they report, and keeps the pod's state on disk
-//! (`store`). `status` writes to the API what the worker wants reported, and nothing waits for it
-//! but the deletion of the object. `balancers` answers for the addresses of load balancers, on a thread of its own.
+//! (`host::checkpoint`). `status` writes to the API what the worker wants reported, and nothing waits for it
+//! but the deletion of the object. `network::loadbalancer` answers for the addresses of load balancers, on a thread of its own.
+//!
+//! **Layers.** Each module imports only those listed before it. A subsystem receives the `NodeContext` and a handle for
+//! each other subsystem that it uses.
+//!
+//! - `error`, `config`: the public error and configuration types
+//! - `host`: machine information, the kubelet directory, checkpoints, container logs
+//! - `http_response`: HTTP response builders
+//! - `plugin_client`: gRPC connections to CSI and DRA drivers
+//! - `context`: `NodeContext`, the pod index, events, cached API objects
+//! - `network`: pod IPs, routes, Services, NetworkPolicy, load balancers
+//! - `images`: image pulls and built-in images
+//! - `mesh`: traffic interception and the ambient mode node proxy
+//! - `devices`: device plugins and DRA
+//! - `volumes`: volumes and CSI
+//! - `plugin_watcher`: discovery of CSI and DRA drivers
+//! - `security`: security contexts, AppArmor, SELinux, user namespaces
+//! - `pod`: the dispatcher and the pod workers
+//! - `node`: node status and lease, eviction, image garbage collection
+//! - `kubelet_api`: the HTTPS server
+//! - `agent`: construction and supervision
 //!
 //! **Invariants**
 //! - Containers outlive the agent: ending it stops no container, and the next one adopts them.
@@ -23,59 +43,27 @@
 //!
 //! Deliberately not here: decisions (see `trireme-node-lifecycle`), the controllers of storage drivers.
 
-mod adopt;
 mod agent;
-mod apparmor;
-mod balancers;
-mod beneath;
-mod builtin;
 mod config;
-mod container;
+mod context;
 mod devices;
-mod downward;
-mod environment;
 mod error;
-mod events;
-mod eviction;
-mod execute;
-mod firewall;
-mod garbage;
-mod hosts;
-mod identity;
+mod host;
+mod http_response;
 mod images;
-mod instance;
-mod intercept;
-mod ipv6;
-mod kubelet;
-mod machine;
-mod manifests;
-mod mirror;
-mod peers;
-mod plugins;
-mod pods;
-mod policies;
-mod probe;
-mod references;
-mod registration;
-mod resize;
-mod running;
-mod runtime_class;
-mod selinux;
-mod server;
-mod services;
-mod signal;
-mod start;
-mod static_pods;
-mod status;
-mod store;
-mod token;
-mod users;
+mod kubelet_api;
+mod mesh;
+mod network;
+mod node;
+mod plugin_client;
+mod plugin_watcher;
+mod pod;
+mod security;
 mod volumes;
-mod worker;
 
-pub use builtin::proxy_image;
 pub use config::{AgentConfig, BuiltinImage};
 pub use error::AgentError;
+pub use images::builtin::proxy_image;
 use tokio_util::sync::CancellationToken;
 pub use trireme_node_lifecycle::sysctl;
 

@@ -1,12 +1,12 @@
 //! Finding drivers of storage and of devices: each shows a socket in the node's directory of registrations while it lives.
 
-pub(crate) mod socket;
-
-use crate::agent::Agent;
-use crate::devices::claims;
-use crate::kubelet;
-use crate::volumes::csi;
-use crate::worker::Mail;
+use crate::context::NodeContext;
+use crate::context::mailbox::Mail;
+use crate::context::pod_index::PodIndex;
+use crate::devices::dra::{self, DraManager};
+use crate::host::kubelet_dir;
+use crate::plugin_client;
+use crate::volumes::{VolumeManager, csi};
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -27,6 +27,14 @@ const SOCKETS_MAX: usize = 100;
 /// Pauses before a driver that could not be taken is tried again; they double.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
+
+/// The subsystems that the plugin watcher registers CSI and DRA drivers with.
+pub(crate) struct PluginWatcher {
+    pub context: Arc<NodeContext>,
+    pub pods: Arc<PodIndex>,
+    pub volumes: Arc<VolumeManager>,
+    pub dra: Arc<DraManager>,
+}
 
 /// One socket. Another one with the same path is another driver, or the same one after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,8 +61,8 @@ enum Name {
 
 /// A driver that was taken, with its name.
 enum Taken {
-    Storage(String, csi::plugins::Met),
-    Devices(String, claims::Driver),
+    Storage(String, csi::registration::Met),
+    Devices(String, dra::Driver),
 }
 
 /// Makes the directories in which drivers and the node meet.
@@ -93,33 +101,34 @@ fn sockets(directory: &Path) -> BTreeMap<PathBuf, Seen> {
 }
 
 /// Asks whoever listens at a socket who it is, and tells it whether the node takes it.
-async fn register(agent: &Agent, socket: &Path) -> Result<Taken, String> {
-    let taken = take(agent, socket).await;
+async fn register(watcher: &PluginWatcher, socket: &Path) -> Result<Taken, String> {
+    let taken = take(watcher, socket).await;
     let outcome = match &taken {
         Ok(_) => Ok(()),
         Err(error) => Err(error.as_str()),
     };
     // One that does not want to know is taken all the same.
-    if let Err(error) = socket::tell(socket, outcome).await {
+    if let Err(error) = plugin_client::tell(socket, outcome).await {
         tracing::debug!(socket = %socket.display(), error, "a driver was not told of its registration");
     }
     taken
 }
 
-async fn take(agent: &Agent, socket: &Path) -> Result<Taken, String> {
-    let plugin = socket::who(socket).await?;
+async fn take(watcher: &PluginWatcher, socket: &Path) -> Result<Taken, String> {
+    let plugin = plugin_client::who(socket).await?;
     let (name, versions) = (plugin.name, plugin.supported_versions);
     let endpoint = match plugin.endpoint.as_str() {
         "" => socket.to_owned(),
-        path => kubelet::host_path(&agent.config.data, path),
+        path => kubelet_dir::host_path(&watcher.context.config.data, path),
     };
     match plugin.r#type.as_str() {
         "CSIPlugin" => {
-            let met = csi::plugins::meet(agent, &name, &versions, &endpoint).await?;
+            let met =
+                csi::registration::meet(&watcher.volumes, &name, &versions, &endpoint).await?;
             Ok(Taken::Storage(name, met))
         }
         "DRAPlugin" => {
-            let driver = claims::Driver::at(&endpoint, &versions)?;
+            let driver = dra::Driver::at(&endpoint, &versions)?;
             Ok(Taken::Devices(name, driver))
         }
         other => Err(format!(
@@ -130,8 +139,8 @@ async fn take(agent: &Agent, socket: &Path) -> Result<Taken, String> {
 }
 
 /// Pods that waited for a driver need not wait for their next turn.
-async fn wake_pods(agent: &Agent) {
-    for handle in agent.pods.all() {
+async fn wake_pods(watcher: &PluginWatcher) {
+    for handle in watcher.pods.all() {
         // An error means that the pod's worker has ended.
         let _ = handle.mail.send(Mail::report(Report::TryAgain)).await;
     }
@@ -140,12 +149,16 @@ async fn wake_pods(agent: &Agent) {
 #[derive(Default)]
 struct Plugins {
     plugins: BTreeMap<PathBuf, Plugin>,
-    storage: csi::plugins::Roll,
+    storage: csi::registration::Roll,
 }
 
 impl Plugins {
     /// Forgets drivers whose sockets are gone or replaced; answers which sockets are to be asked.
-    fn look(&mut self, agent: &Agent, found: &BTreeMap<PathBuf, Seen>) -> Vec<(PathBuf, Seen)> {
+    fn look(
+        &mut self,
+        watcher: &PluginWatcher,
+        found: &BTreeMap<PathBuf, Seen>,
+    ) -> Vec<(PathBuf, Seen)> {
         let (kept, gone): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(&mut self.plugins)
             .into_iter()
             .partition(|(path, plugin)| found.get(path) == Some(&plugin.seen));
@@ -155,8 +168,8 @@ impl Plugins {
             tracing::info!(driver = ?name, "a driver has left");
             match name {
                 Name::Storage(_) if self.plugins.values().any(|it| it.name == plugin.name) => {}
-                Name::Storage(name) => self.storage.leave(agent, name),
-                Name::Devices(_) => agent.claims.leave(&path),
+                Name::Storage(name) => self.storage.leave(&watcher.volumes, name),
+                Name::Devices(_) => watcher.dra.claims.leave(&path),
             }
         }
         let now = Instant::now();
@@ -178,7 +191,7 @@ impl Plugins {
     }
 
     /// Takes in what became of one; true if a driver is new.
-    fn learn(&mut self, agent: &Agent, (path, seen, answer): Answer) -> bool {
+    fn learn(&mut self, watcher: &PluginWatcher, (path, seen, answer): Answer) -> bool {
         let plugin = self.plugins.get_mut(&path);
         let Some(plugin) = plugin.filter(|plugin| plugin.seen == seen) else {
             return false;
@@ -193,7 +206,7 @@ impl Plugins {
                     .take_if(|it| matches!(it, Name::Devices(_)))
                     .is_some()
                 {
-                    agent.claims.leave(&path);
+                    watcher.dra.claims.leave(&path);
                 }
                 plugin.again = Some(Instant::now() + plugin.pause);
                 plugin.pause = (plugin.pause * 2).min(RETRY_MAX);
@@ -203,11 +216,11 @@ impl Plugins {
         let (name, period) = match taken {
             Taken::Storage(name, met) => {
                 let period = met.period;
-                self.storage.come(agent, name.clone(), met);
+                self.storage.come(&watcher.volumes, name.clone(), met);
                 (Name::Storage(name), period)
             }
             Taken::Devices(name, driver) => {
-                agent.claims.come(path, name.clone(), driver);
+                watcher.dra.claims.come(path, name.clone(), driver);
                 (Name::Devices(name), Some(STILL_THERE))
             }
         };
@@ -223,39 +236,42 @@ impl Plugins {
 }
 
 /// Finds drivers and tells the cluster of them, until `shutdown`.
-pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
-    let directory = agent.config.data.join("plugins_registry");
+pub(crate) async fn follow(watcher: Arc<PluginWatcher>, shutdown: CancellationToken) {
+    let directory = watcher.context.config.data.join("plugins_registry");
     let mut plugins = Plugins::default();
     let mut asked: JoinSet<Answer> = JoinSet::new();
-    let mut slices = claims::Slices::open(&agent.config.data);
+    let mut slices = dra::Slices::open(&watcher.context.config.data);
     loop {
-        for (path, seen) in plugins.look(&agent, &sockets(&directory)) {
-            let agent = agent.clone();
+        for (path, seen) in plugins.look(&watcher, &sockets(&directory)) {
+            let watcher = watcher.clone();
             let is_told = plugins
                 .plugins
                 .get(&path)
                 .is_some_and(|it| it.name.is_some());
             asked.spawn(async move {
                 let answer = match is_told {
-                    true => take(&agent, &path).await,
-                    false => register(&agent, &path).await,
+                    true => take(&watcher, &path).await,
+                    false => register(&watcher, &path).await,
                 };
                 (path, seen, answer)
             });
         }
-        plugins.storage.publish(&agent, asked.is_empty()).await;
-        slices.tidy(&agent).await;
+        plugins
+            .storage
+            .publish(&watcher.volumes, asked.is_empty())
+            .await;
+        slices.tidy(&watcher.dra).await;
         tokio::select! {
             Some(answer) = asked.join_next() => match answer {
                 Ok(answer) => {
-                    if plugins.learn(&agent, answer) {
-                        wake_pods(&agent).await;
+                    if plugins.learn(&watcher, answer) {
+                        wake_pods(&watcher).await;
                     }
                 }
                 Err(error) => tracing::error!(%error, "a driver's registration failed"),
             },
             () = tokio::time::sleep(LOOK) => {}
-            () = shutdown.cancelled() => return csi::growth::end(&agent),
+            () = shutdown.cancelled() => return csi::expand::end(&watcher.volumes),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! What a container gets with its devices.
 
-use crate::kubelet;
+use crate::host::kubelet_dir;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ impl Given {
         let mounts = response.mounts.into_iter().map(|mount| Mount {
             destination: PathBuf::from(mount.container_path),
             source: MountSource::Bind {
-                path: kubelet::host_path(data, &mount.host_path),
+                path: kubelet_dir::host_path(data, &mount.host_path),
                 sub_path: None,
             },
             read_only: mount.read_only,

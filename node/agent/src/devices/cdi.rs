@@ -1,7 +1,7 @@
 //! The Container Device Interface: files of the machine say what a container gets for a name like `example.com/card=first`.
 
 use super::Given;
-use crate::kubelet;
+use crate::host::kubelet_dir;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -144,7 +144,7 @@ fn edit(given: &mut Given, edits: &Value, data: &Path) -> Result<(), String> {
         given.mounts.push(Mount {
             destination: mount.container_path,
             source: MountSource::Bind {
-                path: kubelet::host_path(data, &mount.host_path),
+                path: kubelet_dir::host_path(data, &mount.host_path),
                 sub_path: None,
             },
             read_only: has("ro") || has("rro"),

@@ -3,26 +3,29 @@
 //! A plugin leaves word at a socket of the node's (`registration`), which then asks it (`plugin`). Who gets which device is
 //! decided by `trireme_node_lifecycle::devices`; what a pod was given stays with its other files, so that the next agent knows it.
 //!
-//! Beside them, devices that pods claim (`claims`). Both may be given by name (`cdi`).
+//! Beside them, devices that pods claim (`dra`). Both may be given by name (`cdi`).
 
+mod allocation;
 pub(crate) mod cdi;
-pub(crate) mod claims;
-mod given;
+pub(crate) mod dra;
+mod grpc_server;
 mod plugin;
 pub(crate) mod registration;
 #[cfg(test)]
 mod tests;
-mod wire;
 
-pub(crate) use given::Given;
+pub(crate) use allocation::Given;
 
-use crate::store::{self, PodDirectory};
+use crate::context::NodeContext;
+use crate::context::pod_index::PodIndex;
+use crate::host::checkpoint::{self, PodDirectory};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use plugin::Plugin;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -33,6 +36,13 @@ use trireme_node_lifecycle::{ContainerClass, containers};
 const PLUGIN_RETURNS: Duration = Duration::from_secs(60);
 /// Resources that plugins may have devices of; each is a row of the node's status.
 const RESOURCES_MAX: usize = 256;
+
+/// The device plugin state, and what is needed to report its changes to pods and to the node status.
+pub(crate) struct DeviceManager {
+    pub context: Arc<NodeContext>,
+    pub pods: Arc<PodIndex>,
+    pub devices: Devices,
+}
 
 /// What a container has of one resource.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -77,13 +87,13 @@ impl Devices {
     /// Begins with what an earlier agent has given to pods.
     pub fn open(data: &Path, now: Timestamp) -> Devices {
         let mut state = State::default();
-        let resources: Option<Vec<String>> = store::read_json(&expected(data));
+        let resources: Option<Vec<String>> = checkpoint::read_json(&expected(data));
         for resource in resources.unwrap_or_default() {
             state.ledger.lose(&resource, now);
         }
-        for uid in store::pod_uids(data).unwrap_or_default() {
+        for uid in checkpoint::pod_uids(data).unwrap_or_default() {
             let record = PodDirectory::new(data, &uid).devices();
-            let Some(pod) = store::read_json::<Allocations>(&record) else {
+            let Some(pod) = checkpoint::read_json::<Allocations>(&record) else {
                 continue;
             };
             for (container, resources) in &pod {
@@ -200,7 +210,8 @@ impl Devices {
         let given = self.state().given.get(uid).cloned();
         let Some(given) = given else { return Ok(()) };
         let path = directory.devices();
-        store::write_json(&path, &given).map_err(|error| format!("{}: {error}", path.display()))
+        checkpoint::write_json(&path, &given)
+            .map_err(|error| format!("{}: {error}", path.display()))
     }
 
     /// The pod needs its devices no more.
@@ -275,7 +286,7 @@ impl Devices {
     /// Notes whose plugins an agent after this one may expect.
     fn expect_again(&self, state: &State) {
         let resources: Vec<&String> = state.ledger.resources().collect();
-        if let Err(error) = store::write_json(&expected(&self.data), &resources) {
+        if let Err(error) = checkpoint::write_json(&expected(&self.data), &resources) {
             tracing::warn!(%error, "the resources of device plugins were not noted");
         }
     }

@@ -1,6 +1,6 @@
 //! One plugin as the node asks it. Every answer has its time, and a refusal is told in the plugin's words.
 
-use super::given::Given;
+use super::allocation::Given;
 use http::Uri;
 use std::collections::BTreeMap;
 use std::path::Path;

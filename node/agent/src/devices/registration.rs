@@ -1,9 +1,8 @@
 //! Where device plugins leave word, and following those that did.
 
 use super::plugin::{Patience, Plugin};
-use super::wire;
-use crate::agent::Agent;
-use crate::worker::Mail;
+use super::{DeviceManager, grpc_server};
+use crate::context::mailbox::Mail;
 use prost::Message;
 use std::fs::File;
 use std::io;
@@ -33,7 +32,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// What every registration needs.
 struct Desk {
-    agent: Arc<Agent>,
+    manager: Arc<DeviceManager>,
     directory: File,
     tasks: TaskTracker,
     shutdown: CancellationToken,
@@ -61,8 +60,8 @@ fn listen(path: &Path) -> io::Result<(File, UnixListener)> {
 }
 
 /// Takes registrations, and follows who has registered, until `shutdown`.
-pub(crate) async fn serve(agent: Arc<Agent>, shutdown: CancellationToken) {
-    let path = agent.config.data.join(DIRECTORY);
+pub(crate) async fn serve(manager: Arc<DeviceManager>, shutdown: CancellationToken) {
+    let path = manager.context.config.data.join(DIRECTORY);
     let (directory, listener) = match listen(&path) {
         Ok(listening) => listening,
         Err(error) => {
@@ -71,7 +70,7 @@ pub(crate) async fn serve(agent: Arc<Agent>, shutdown: CancellationToken) {
         }
     };
     let desk = Arc::new(Desk {
-        agent,
+        manager,
         directory,
         tasks: TaskTracker::new(),
         shutdown: shutdown.clone(),
@@ -98,7 +97,7 @@ pub(crate) async fn serve(agent: Arc<Agent>, shutdown: CancellationToken) {
         desk.tasks.spawn(async move {
             let register = |message: Vec<u8>| register(of_call.clone(), message);
             tokio::select! {
-                served = wire::serve(&mut stream, register) => {
+                served = grpc_server::serve(&mut stream, register) => {
                     if let Err(error) = served {
                         tracing::debug!(%error, "a device plugin's connection ended early");
                     }
@@ -132,12 +131,12 @@ async fn take(desk: Arc<Desk>, request: RegisterRequest) -> Result<(), String> {
     check(&request.version, &resource, &endpoint)?;
     let socket = beside(&desk.directory, &endpoint);
     let plugin = Plugin::connect(&resource, &socket, Patience::USUAL).await?;
-    let number = desk.agent.devices.register(&resource, plugin.clone())?;
+    let number = desk.manager.devices.register(&resource, plugin.clone())?;
     let following = desk.clone();
     desk.tasks.spawn(async move {
         let shutdown = following.shutdown.clone();
         tokio::select! {
-            () = follow(&following.agent, &resource, &plugin, number) => {}
+            () = follow(&following.manager, &resource, &plugin, number) => {}
             () = shutdown.cancelled() => {}
         }
     });
@@ -165,31 +164,34 @@ fn check(version: &str, resource: &str, endpoint: &str) -> Result<(), String> {
 }
 
 /// Takes what a plugin tells of its devices, until it goes or another one comes in its place.
-async fn follow(agent: &Agent, resource: &str, plugin: &Plugin, number: u64) {
+async fn follow(manager: &DeviceManager, resource: &str, plugin: &Plugin, number: u64) {
     let why = match plugin.lists().await {
         Ok(mut lists) => loop {
             match lists.next().await {
                 Ok(devices) => {
-                    if !agent.devices.list(resource, number, devices) {
+                    if !manager.devices.list(resource, number, devices) {
                         return;
                     }
-                    tell(agent, resource).await;
+                    tell(manager, resource).await;
                 }
                 Err(cause) => break cause,
             }
         },
         Err(cause) => cause,
     };
-    if agent.devices.lose(resource, number, trireme_client::now()) {
+    if manager
+        .devices
+        .lose(resource, number, trireme_client::now())
+    {
         tracing::warn!(resource, why, "a device plugin is away");
-        tell(agent, resource).await;
+        tell(manager, resource).await;
     }
 }
 
 /// Tells the pods that have some how their devices are now, and the API how many there are.
-async fn tell(agent: &Agent, resource: &str) {
-    for (uid, health) in agent.devices.holders(resource) {
-        let Some(handle) = agent.pods.get(&uid) else {
+async fn tell(manager: &DeviceManager, resource: &str) {
+    for (uid, health) in manager.devices.holders(resource) {
+        let Some(handle) = manager.pods.get(&uid) else {
             continue;
         };
         let is_known = handle.seen.borrow().runtime.device_health == health;
@@ -199,17 +201,17 @@ async fn tell(agent: &Agent, resource: &str) {
             let _ = handle.mail.send(Mail::report(report)).await;
         }
     }
-    agent.node_changed.notify_one();
+    manager.context.node_changed.notify_one();
 }
 
 /// The API has been told that the node has none of these any more: their plugins do not come back.
-pub(crate) async fn give_up(agent: &Agent, resources: &[String]) {
+pub(crate) async fn give_up(manager: &DeviceManager, resources: &[String]) {
     if resources.is_empty() {
         return;
     }
-    agent.devices.forget(resources);
+    manager.devices.forget(resources);
     for resource in resources {
-        tell(agent, resource).await;
+        tell(manager, resource).await;
     }
 }
 

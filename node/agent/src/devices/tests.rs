@@ -2,7 +2,7 @@
 
 use super::plugin::{Patience, Plugin};
 use super::{Devices, Given};
-use crate::store::PodDirectory;
+use crate::host::checkpoint::PodDirectory;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use jiff::{SignedDuration, Timestamp};

@@ -1,6 +1,8 @@
 //! Images for containers: pull policies, pull secrets, and removal of what nobody uses.
 
-use crate::references::{self, Reference, ReferenceKind, References};
+pub(crate) mod builtin;
+
+use crate::context::object_cache::{self, Reference, ReferenceKind, References};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use std::collections::BTreeSet;
@@ -223,7 +225,7 @@ pub(crate) async fn pull_secrets(pod: &Pod, references: &References) -> (PullSec
                 continue;
             }
         };
-        let content = references::content(ReferenceKind::Secret, &object);
+        let content = object_cache::content(ReferenceKind::Secret, &object);
         let added = if let Some(json) = content.get(".dockerconfigjson") {
             secrets.add_docker_config_json(json)
         } else if let Some(json) = content.get(".dockercfg") {

@@ -1,8 +1,9 @@
 //! Who may read what this node measures: whoever a role allows it. Servers and administrators, who may do everything, are
 //! known by their certificates.
 
-use super::{Body, refusal, text};
-use crate::agent::Agent;
+use super::refusal;
+use crate::context::NodeContext;
+use crate::http_response::{Body, text};
 use http::{HeaderMap, Method, Response, StatusCode, header};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -59,7 +60,7 @@ impl Access {
     /// The refusal to answer with, unless the caller's token opens this path.
     pub async fn check(
         &self,
-        agent: &Agent,
+        context: &NodeContext,
         method: &Method,
         path: &str,
         headers: &HeaderMap,
@@ -77,7 +78,7 @@ impl Access {
         let decision = match known.filter(|(at, _)| at.elapsed() < KEPT) {
             Some((_, decision)) => decision,
             None => {
-                let decision = decide(agent, token, parts).await.map_err(|error| {
+                let decision = decide(context, token, parts).await.map_err(|error| {
                     let message = format!("asking the API who this is: {error}");
                     refusal(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", message)
                 })?;
@@ -98,14 +99,14 @@ impl Access {
 }
 
 /// Asks the API whose token it is, and what he may do.
-async fn decide(agent: &Agent, token: &str, parts: &[&str]) -> Result<Decision, Error> {
+async fn decide(context: &NodeContext, token: &str, parts: &[&str]) -> Result<Decision, Error> {
     if token.is_empty() {
         return Ok(Decision::Unknown);
     }
     let review = json!({
         "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token},
     });
-    let review = agent
+    let review = context
         .client
         .create(kinds::TOKEN_REVIEW, "", &review)
         .await?;
@@ -114,9 +115,9 @@ async fn decide(agent: &Agent, token: &str, parts: &[&str]) -> Result<Decision, 
     }
     let user = &review["status"]["user"];
     for part in parts {
-        let review = question(&agent.config.name, user, part);
+        let review = question(&context.config.name, user, part);
         let kind = kinds::SUBJECT_ACCESS_REVIEW;
-        let review = agent.client.create(kind, "", &review).await?;
+        let review = context.client.create(kind, "", &review).await?;
         if review["status"]["allowed"] == true {
             return Ok(Decision::Allowed);
         }

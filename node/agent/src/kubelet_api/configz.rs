@@ -1,7 +1,8 @@
 //! `/configz`: this node's settings, as far as a kubelet has the same.
 
 use crate::config::AgentConfig;
-use crate::{machine, registration};
+use crate::host::machine;
+use crate::node::registration;
 use serde_json::{Value, json};
 use trireme_container::LogSpec;
 

@@ -1,9 +1,11 @@
 //! Containers' logs: CRI lines read back, across rotated files, followed to the container's end.
 
-use super::{Body, Server, refusal};
-use crate::instance;
-use crate::pods::{PodHandle, PodSeen};
-use crate::store::PodDirectory;
+use super::{Server, refusal};
+use crate::context::pod_index::{PodHandle, PodSeen};
+use crate::host::checkpoint::PodDirectory;
+use crate::host::container_id;
+use crate::host::container_log::{Formatter, PIECE_BYTES, Wanted, beginning};
+use crate::http_response::Body;
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body::Frame;
@@ -11,12 +13,11 @@ use http_body_util::{BodyExt, StreamBody};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ContainerStatus;
 use rustix::fs::inotify;
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
@@ -24,25 +25,10 @@ use trireme_node_lifecycle::Instance;
 
 /// Pieces of a log on their way to the client; a slow client stops the reading.
 const PIECES_MAX: usize = 16;
-/// Read from a file at once.
-const PIECE_BYTES: usize = 64 * 1024;
 /// A line that is longer is sent in parts.
 const LINE_MAX_BYTES: usize = 256 * 1024;
 /// A follower looks at the file this often even if the kernel told it of no change.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-
-/// What of the log is wanted.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Wanted {
-    pub follow: bool,
-    pub previous: bool,
-    pub timestamps: bool,
-    pub tail_lines: Option<usize>,
-    pub since: Option<Timestamp>,
-    pub limit_bytes: Option<u64>,
-    /// `Stdout`, `Stderr`; none: both.
-    pub stream: Option<&'static str>,
-}
 
 fn on(value: &str) -> bool {
     matches!(value, "1" | "true" | "True" | "TRUE" | "t" | "T")
@@ -89,159 +75,6 @@ impl Wanted {
     }
 }
 
-/// One line of a log file: time, stream, whether it is a whole line, text.
-fn parse_line(line: &[u8]) -> Option<(&[u8], &[u8], bool, &[u8])> {
-    let mut parts = line.splitn(4, |byte| *byte == b' ');
-    let (time, stream, tag) = (parts.next()?, parts.next()?, parts.next()?);
-    let text = parts.next().unwrap_or_default();
-    Some((time, stream, tag != b"P", text))
-}
-
-/// Turns log lines into what the client gets.
-struct Formatter {
-    wanted: Wanted,
-    left: Option<u64>,
-}
-
-impl Formatter {
-    fn new(wanted: Wanted) -> Self {
-        Formatter {
-            left: wanted.limit_bytes,
-            wanted,
-        }
-    }
-
-    /// Appends one line; false when the limit is reached.
-    fn push(&mut self, line: &[u8], out: &mut Vec<u8>) -> bool {
-        let Some((time, stream, whole, text)) = parse_line(line) else {
-            return true;
-        };
-        if self
-            .wanted
-            .stream
-            .is_some_and(|only| only.as_bytes() != stream)
-        {
-            return true;
-        }
-        if let Some(since) = self.wanted.since {
-            let at = std::str::from_utf8(time)
-                .ok()
-                .and_then(|text| text.parse::<Timestamp>().ok());
-            if at.is_some_and(|at| at < since) {
-                return true;
-            }
-        }
-        let before = out.len();
-        if self.wanted.timestamps {
-            out.extend_from_slice(time);
-            out.push(b' ');
-        }
-        out.extend_from_slice(text);
-        if whole {
-            out.push(b'\n');
-        }
-        if let Some(left) = &mut self.left {
-            let added = (out.len() - before) as u64;
-            if added >= *left {
-                out.truncate(before + usize::try_from(*left).unwrap_or(usize::MAX));
-                *left = 0;
-                return false;
-            }
-            *left -= added;
-        }
-        true
-    }
-}
-
-/// A log's files, the oldest first.
-fn files(path: &Path) -> Vec<PathBuf> {
-    let mut found = VecDeque::from([path.to_path_buf()]);
-    for number in 1.. {
-        let mut name = path.to_path_buf().into_os_string();
-        name.push(format!(".{number}"));
-        let rotated = PathBuf::from(name);
-        if !rotated.exists() {
-            break;
-        }
-        found.push_front(rotated);
-    }
-    found.into()
-}
-
-/// Where the last `lines` lines of a file begin, and how many it has of them.
-fn tail_offset(file: &mut File, lines: usize) -> io::Result<(u64, usize)> {
-    let mut end = file.seek(SeekFrom::End(0))?;
-    let mut found = 0;
-    let mut buffer = vec![0; PIECE_BYTES];
-    let length = end;
-    while end > 0 {
-        let size = end.min(PIECE_BYTES as u64);
-        let start = end - size;
-        file.seek(SeekFrom::Start(start))?;
-        let chunk = &mut buffer[..usize::try_from(size).unwrap_or(PIECE_BYTES)];
-        file.read_exact(chunk)?;
-        for (index, byte) in chunk.iter().enumerate().rev() {
-            let position = start + index as u64;
-            // The newline that ends the file begins no further line.
-            if *byte == b'\n' && position + 1 < length {
-                found += 1;
-                if found == lines {
-                    return Ok((position + 1, lines));
-                }
-            }
-        }
-        end = start;
-    }
-    Ok((0, if length > 0 { found + 1 } else { 0 }))
-}
-
-/// The files to read with the offset at which to begin.
-fn beginning(path: &Path, tail_lines: Option<usize>) -> io::Result<Vec<(PathBuf, File, u64)>> {
-    let mut chosen = VecDeque::new();
-    let mut left = tail_lines;
-    for name in files(path).into_iter().rev() {
-        let mut file = match File::open(&name) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(error),
-        };
-        let offset = match left {
-            None => 0,
-            Some(0) if chosen.is_empty() => file.seek(SeekFrom::End(0))?,
-            Some(0) => break,
-            Some(lines) => {
-                let (offset, found) = tail_offset(&mut file, lines)?;
-                left = Some(lines - found.min(lines));
-                offset
-            }
-        };
-        file.seek(SeekFrom::Start(offset))?;
-        chosen.push_front((name, file, offset));
-    }
-    Ok(chosen.into())
-}
-
-/// The end of a log as one text, without times: for termination messages.
-pub(crate) fn tail_text(path: &Path, lines: usize, bytes: u64) -> String {
-    let mut out = Vec::new();
-    let mut formatter = Formatter::new(Wanted::default());
-    for (_, mut file, _) in beginning(path, Some(lines)).unwrap_or_default() {
-        let mut content = Vec::new();
-        if file.read_to_end(&mut content).is_err() {
-            break;
-        }
-        for line in content
-            .split(|byte| *byte == b'\n')
-            .filter(|line| !line.is_empty())
-        {
-            formatter.push(line, &mut out);
-        }
-    }
-    let keep = usize::try_from(bytes).unwrap_or(usize::MAX);
-    let start = out.len().saturating_sub(keep);
-    String::from_utf8_lossy(&out[start..]).into_owned()
-}
-
 fn status_of<'a>(seen: &'a PodSeen, container: &str) -> Option<&'a ContainerStatus> {
     let status = &seen.status;
     let lists = [
@@ -258,7 +91,7 @@ fn status_of<'a>(seen: &'a PodSeen, container: &str) -> Option<&'a ContainerStat
 
 fn attempt_of(id: Option<&String>) -> Option<u32> {
     let (_, id) = id?.split_once("://")?;
-    instance::parse(id).map(|(_, _, attempt)| attempt)
+    container_id::parse(id).map(|(_, _, attempt)| attempt)
 }
 
 /// Which instance's log is wanted; an error in the kubelet's words.
@@ -342,15 +175,14 @@ fn begin(
 ) -> Result<mpsc::Receiver<Bytes>, Response<Body>> {
     let bad = |message| refusal(StatusCode::BAD_REQUEST, "BadRequest", message);
     let wanted = Wanted::from_query(query, Timestamp::now()).map_err(bad)?;
-    let Some(seen) = server.agent.pods.find(namespace, pod) else {
+    let Some(seen) = server.pods.find(namespace, pod) else {
         let message = format!("pod {namespace}/{pod} is not on this node");
         return Err(refusal(StatusCode::NOT_FOUND, "NotFound", message));
     };
     let attempt = choose(&seen, pod, container, wanted.previous).map_err(bad)?;
     let uid = seen.pod.metadata.uid.clone().unwrap_or_default();
-    let path = PodDirectory::new(&server.agent.config.data, &uid).log(container, attempt);
+    let path = PodDirectory::new(&server.context.config.data, &uid).log(container, attempt);
     let follow = server
-        .agent
         .pods
         .get(&uid)
         .filter(|_| wanted.follow && is_running(&seen, container, attempt));
@@ -532,6 +364,8 @@ impl Changes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::container_log::tail_text;
+    use std::path::PathBuf;
 
     fn log(directory: &Path, files: &[(&str, usize, usize)]) -> PathBuf {
         for (name, from, to) in files {

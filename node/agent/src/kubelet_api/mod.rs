@@ -1,25 +1,23 @@
-//! The agent's HTTPS server: what the API servers ask of a node.
+//! The kubelet API, the agent's HTTPS server: what the API servers ask of a node.
 //!
 //! API servers and administrators get in by certificates of the cluster's authority; others may read what is measured,
 //! where a role allows it.
 
-mod access;
-pub(crate) mod logs;
-mod machine_logs;
+mod auth;
+mod configz;
+mod logs;
 mod metrics;
-mod settings;
+mod node_logs;
 mod streams;
 mod summary;
 mod usage;
 
-use crate::agent::Agent;
 use crate::config::AgentConfig;
+use crate::context::NodeContext;
+use crate::context::pod_index::{PodIndex, PodSeen};
 use crate::error::AgentError;
-use crate::pods::PodSeen;
-use bytes::Bytes;
+use crate::http_response::{Body, document, text};
 use http::{Method, Request, Response, StatusCode};
-use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls_pki_types::CertificateDer;
@@ -32,7 +30,9 @@ use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use trireme_container::Runtime;
 use trireme_model::typed::Written;
+use trireme_network::PodNetwork;
 use trireme_stream::Sessions;
 
 /// Connections at once; the three API servers keep one per log, exec and forward.
@@ -49,31 +49,6 @@ const USERS: &[&str] = &[
     "kube-apiserver",
     "kube-apiserver-kubelet-client",
 ];
-
-pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
-
-pub(crate) fn whole(bytes: impl Into<Bytes>) -> Body {
-    Full::new(bytes.into()).boxed_unsync()
-}
-
-pub(crate) fn text(status: StatusCode, text: impl Into<String>) -> Response<Body> {
-    let mut response = Response::new(whole(text.into()));
-    *response.status_mut() = status;
-    let value = http::HeaderValue::from_static("text/plain; charset=utf-8");
-    response
-        .headers_mut()
-        .insert(http::header::CONTENT_TYPE, value);
-    response
-}
-
-pub(crate) fn document(value: &Value) -> Response<Body> {
-    let mut response = Response::new(whole(value.to_string()));
-    let kind = http::HeaderValue::from_static("application/json");
-    response
-        .headers_mut()
-        .insert(http::header::CONTENT_TYPE, kind);
-    response
-}
 
 /// An error as a Kubernetes Status, which API servers pass on as it is.
 pub(crate) fn refusal(code: StatusCode, reason: &str, message: String) -> Response<Body> {
@@ -116,25 +91,34 @@ fn may_ask(certificate: &CertificateDer<'_>) -> bool {
 
 /// What every request may need.
 pub(crate) struct Server {
-    pub agent: Arc<Agent>,
+    pub context: Arc<NodeContext>,
+    pub pods: Arc<PodIndex>,
+    pub runtime: Runtime,
+    pub pod_network: PodNetwork,
     pub sessions: Sessions,
     pub usage: usage::Usage,
-    pub access: access::Access,
+    pub access: auth::Access,
     pub shutdown: CancellationToken,
 }
 
 /// Serves until `shutdown`.
 pub(crate) async fn serve(
-    agent: Arc<Agent>,
+    context: Arc<NodeContext>,
+    pods: Arc<PodIndex>,
+    runtime: Runtime,
+    pod_network: PodNetwork,
     listener: TcpListener,
     tls: Arc<rustls::ServerConfig>,
     shutdown: CancellationToken,
 ) {
     let server = Arc::new(Server {
-        agent,
+        context,
+        pods,
+        runtime,
+        pod_network,
         sessions: Sessions::new(),
         usage: usage::Usage::default(),
-        access: access::Access::default(),
+        access: auth::Access::default(),
         shutdown: shutdown.clone(),
     });
     let acceptor = TlsAcceptor::from(tls);
@@ -224,8 +208,8 @@ async fn answer(
     }
     if !allowed {
         let (method, headers) = (request.method(), request.headers());
-        let agent = &server.agent;
-        if let Err(refusal) = server.access.check(agent, method, &path, headers).await {
+        let context = &server.context;
+        if let Err(refusal) = server.access.check(context, method, &path, headers).await {
             return refusal;
         }
     }
@@ -249,26 +233,26 @@ async fn answer(
         ["runningpods"] | ["runningpods", ""] if get => {
             document(&pods(&server, |seen| seen.runtime.any_alive()))
         }
-        ["configz"] if get => document(&settings::settings(&server.agent.config)),
-        ["logs", ref below @ ..] if get => machine_logs::serve(
-            machine_logs::DIRECTORY.as_ref(),
+        ["configz"] if get => document(&configz::settings(&server.context.config)),
+        ["logs", ref below @ ..] if get => node_logs::serve(
+            node_logs::DIRECTORY.as_ref(),
             &below.join("/"),
             request.uri().query(),
         ),
         ["stats", "summary"] if get => {
-            let measured = server.usage.measure(&server.agent);
-            document(&summary::summary(&server.agent, &measured))
+            let measured = server.usage.measure(&server.pods, &server.runtime);
+            document(&summary::summary(&server.context, &measured))
         }
         ["metrics"] if get => {
-            let measured = server.usage.measure(&server.agent);
+            let measured = server.usage.measure(&server.pods, &server.runtime);
             text(StatusCode::OK, metrics::agent(&measured))
         }
         ["metrics", "resource"] if get => {
-            let measured = server.usage.measure(&server.agent);
+            let measured = server.usage.measure(&server.pods, &server.runtime);
             text(StatusCode::OK, metrics::resource(&measured))
         }
         ["metrics", "cadvisor"] if get => {
-            let measured = server.usage.measure(&server.agent);
+            let measured = server.usage.measure(&server.pods, &server.runtime);
             let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
             text(StatusCode::OK, metrics::cadvisor(&measured, cores))
         }
@@ -278,7 +262,6 @@ async fn answer(
 
 fn pods(server: &Server, chosen: fn(&PodSeen) -> bool) -> Value {
     let items: Vec<Value> = server
-        .agent
         .pods
         .all()
         .into_iter()

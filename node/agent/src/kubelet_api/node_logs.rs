@@ -1,7 +1,7 @@
 //! `/logs/`: the machine's own log files.
 
-use super::{Body, text};
-use crate::beneath;
+use crate::host::safe_open;
+use crate::http_response::{Body, text};
 use futures_util::StreamExt;
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body::Frame;
@@ -34,7 +34,7 @@ pub(super) fn serve(root: &Path, path: &str, query: Option<&str>) -> Response<Bo
 }
 
 fn found(root: &Path, path: &str) -> io::Result<Response<Body>> {
-    let file = beneath::open(root, path)?;
+    let file = safe_open::open(root, path)?;
     if file.metadata()?.is_file() {
         let pieces = ReaderStream::new(tokio::fs::File::from_std(file));
         let frames =
@@ -42,7 +42,7 @@ fn found(root: &Path, path: &str) -> io::Result<Response<Body>> {
         return Ok(text(StatusCode::OK, "").map(|_| StreamBody::new(frames).boxed_unsync()));
     }
     let mut lines = Vec::new();
-    for entry in std::fs::read_dir(beneath::path_of(&file))?.take(NAMES_MAX) {
+    for entry in std::fs::read_dir(safe_open::path_of(&file))?.take(NAMES_MAX) {
         let entry = entry?;
         let name = percent_encode(entry.file_name().as_encoded_bytes(), ESCAPED).to_string();
         let end = if entry.file_type()?.is_dir() { "/" } else { "" };

@@ -1,9 +1,10 @@
 //! exec, attach, port-forward, and tunnels for the API's `proxy`.
 
-use super::{Body, Server, text, whole};
-use crate::instance::container_id;
-use crate::pods::PodSeen;
-use crate::probe::dial_error;
+use super::Server;
+use crate::context::pod_index::PodSeen;
+use crate::host::container_id::container_id;
+use crate::http_response::{Body, text, whole};
+use crate::pod::probe::dial_error;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -27,7 +28,7 @@ fn live(
     pod: &str,
     container: &str,
 ) -> Result<(PodSeen, String), Response<Body>> {
-    let Some(seen) = server.agent.pods.find(namespace, pod) else {
+    let Some(seen) = server.pods.find(namespace, pod) else {
         return Err(text(
             StatusCode::NOT_FOUND,
             format!("pod {pod:?} not found in namespace {namespace:?}"),
@@ -137,7 +138,7 @@ pub(crate) fn exec<B>(
         Err(response) => return response,
     };
     let backend = Exec {
-        runtime: server.agent.runtime.clone(),
+        runtime: server.runtime.clone(),
         id,
         command,
     };
@@ -192,7 +193,7 @@ pub(crate) fn attach<B>(
         Err(response) => return response,
     };
     let backend = Attach {
-        runtime: server.agent.runtime.clone(),
+        runtime: server.runtime.clone(),
         id,
     };
     boxed(trireme_stream::serve_exec(
@@ -244,7 +245,7 @@ pub(crate) fn port_forward<B>(
     namespace: &str,
     pod: &str,
 ) -> Response<Body> {
-    let Some(seen) = server.agent.pods.find(namespace, pod) else {
+    let Some(seen) = server.pods.find(namespace, pod) else {
         return text(
             StatusCode::NOT_FOUND,
             format!("pod {pod:?} not found in namespace {namespace:?}"),
@@ -259,7 +260,7 @@ pub(crate) fn port_forward<B>(
         );
     }
     let backend = Forward {
-        netns: (!host_network).then(|| server.agent.network.path(&uid)),
+        netns: (!host_network).then(|| server.pod_network.path(&uid)),
     };
     let options = PortForwardOptions {
         pod: format!("{pod}_{namespace}"),
@@ -284,7 +285,7 @@ pub(crate) async fn tunnel<B>(
     let Ok(port) = port.parse::<u16>() else {
         return bad(format!("invalid port {port:?}"));
     };
-    let Some(seen) = server.agent.pods.find(namespace, pod) else {
+    let Some(seen) = server.pods.find(namespace, pod) else {
         return text(
             StatusCode::NOT_FOUND,
             format!("pod {pod:?} not found in namespace {namespace:?}"),
@@ -304,7 +305,7 @@ pub(crate) async fn tunnel<B>(
         )),
         Err(error) => text(
             StatusCode::BAD_GATEWAY,
-            dial_error(&crate::probe::host_port(address, port), &error),
+            dial_error(&crate::pod::probe::host_port(address, port), &error),
         ),
     }
 }

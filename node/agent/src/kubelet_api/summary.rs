@@ -1,13 +1,13 @@
 //! `/stats/summary`: the kubelet's summary of what is used.
 
 use super::usage::Measured;
-use crate::agent::Agent;
+use crate::context::NodeContext;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use trireme_container::Stats;
 use trireme_model::meta::micro_timestamp;
 
-pub(crate) fn summary(agent: &Agent, measured: &Measured) -> Value {
+pub(crate) fn summary(context: &NodeContext, measured: &Measured) -> Value {
     // Rates are made of these times: whole seconds would be too coarse.
     let now = micro_timestamp(measured.at);
     let started = |at: Option<Timestamp>| at.map(micro_timestamp);
@@ -51,9 +51,10 @@ pub(crate) fn summary(agent: &Agent, measured: &Measured) -> Value {
         }
         shown
     });
-    let (disk_free, disk_total) = crate::machine::disk_bytes(&agent.config.data).unwrap_or((0, 0));
+    let (disk_free, disk_total) =
+        crate::host::machine::disk_bytes(&context.config.data).unwrap_or((0, 0));
     let mut node = json!({
-        "nodeName": agent.config.name,
+        "nodeName": context.config.name,
         "fs": {
             "time": now, "availableBytes": disk_free, "capacityBytes": disk_total,
             "usedBytes": disk_total.saturating_sub(disk_free),

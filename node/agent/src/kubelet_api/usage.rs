@@ -1,11 +1,12 @@
 //! What the node, its pods and their containers use, read when somebody asks.
 
-use crate::agent::Agent;
-use crate::machine::{self, Load};
-use crate::running::running;
+use crate::context::pod_index::PodIndex;
+use crate::host::machine::{self, Load};
+use crate::pod::running_containers::running;
 use jiff::{SignedDuration, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
+use trireme_container::Runtime;
 use trireme_container::{Cgroup, Stats};
 
 /// Rates are computed over at least this long.
@@ -101,7 +102,7 @@ impl Usage {
         last.rate_nano
     }
 
-    pub fn measure(&self, agent: &Agent) -> Measured {
+    pub fn measure(&self, index: &PodIndex, runtime: &Runtime) -> Measured {
         let now = Timestamp::now();
         let node = machine::load();
         let node_rate = node
@@ -114,7 +115,7 @@ impl Usage {
             incomplete: node.is_none(),
             node,
         };
-        for handle in agent.pods.all() {
+        for handle in index.all() {
             let seen = handle.seen.borrow().clone();
             let uid = seen.pod.metadata.uid.clone().unwrap_or_default();
             let mut pod = PodUse {
@@ -130,7 +131,7 @@ impl Usage {
             };
             let shares_network =
                 seen.pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
-            for one in running(agent, &seen) {
+            for one in running(runtime, &seen) {
                 let Some(stats) = one.stats else {
                     measured.incomplete = true;
                     continue;

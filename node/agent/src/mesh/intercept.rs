@@ -1,8 +1,6 @@
 //! Which pods' connections are led through a proxy, and which of their connections: through a sidecar, or through the node's
 //! proxy (`ambient`).
 
-pub(crate) mod ambient;
-
 use k8s_openapi::api::core::v1::{Container, Pod};
 use trireme_network::{AnnotationError, Interception};
 

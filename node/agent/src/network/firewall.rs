@@ -1,6 +1,6 @@
 //! Keeps the host's own firewall told of pods.
 
-use crate::agent::Agent;
+use crate::network::NodeNetwork;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -9,10 +9,10 @@ use trireme_network::{NetworkError, firewall};
 /// Docker and firewalld write their rules anew when they start.
 const PERIOD: Duration = Duration::from_secs(10);
 
-pub(crate) async fn keep_told(agent: Arc<Agent>, shutdown: CancellationToken) {
-    let ipv4 = agent.config.ipv4_ranges();
-    let dns = agent.config.cluster_dns;
-    let mut ipv6_ranges = agent.ipv6.subscribe();
+pub(crate) async fn keep_told(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
+    let ipv4 = network.context.config.ipv4_ranges();
+    let dns = network.context.config.cluster_dns;
+    let mut ipv6_ranges = network.ipv6.subscribe();
     let mut failed = false;
     loop {
         let ipv6 = *ipv6_ranges.borrow_and_update();
@@ -46,7 +46,7 @@ pub(crate) async fn keep_told(agent: Arc<Agent>, shutdown: CancellationToken) {
         }
         tokio::select! {
             () = tokio::time::sleep(PERIOD) => {}
-            // The sender is the agent's own, which outlives this.
+            // `network` owns the sender, so it outlives this wait.
             _ = ipv6_ranges.changed() => {}
             () = shutdown.cancelled() => return,
         }

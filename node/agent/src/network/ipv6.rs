@@ -3,8 +3,8 @@
 //! Servers write the ranges into a node's object: when it joins, or later, where the cluster had IPv4 alone until then. The
 //! node keeps them on disk, so that its pods get addresses of them also while no server answers.
 
-use crate::agent::Agent;
-use crate::store;
+use crate::host::checkpoint;
+use crate::network::NodeNetwork;
 use k8s_openapi::api::core::v1::Node;
 use std::net::Ipv6Addr;
 use std::path::Path;
@@ -44,29 +44,29 @@ fn told(node: &Node) -> Option<String> {
 
 /// What an earlier agent kept.
 pub(crate) async fn kept(data: &Path) -> Option<Ipv6> {
-    let text: String = store::read_json(&data.join(FILE))?;
+    let text: String = checkpoint::read_json(&data.join(FILE))?;
     let ipv6 = Ipv6::read(&text)?;
     forwards().await.then_some(ipv6)
 }
 
 /// Takes up what the node's object says.
-pub(crate) async fn learn(agent: &Agent, node: &Node) {
+pub(crate) async fn learn(network: &NodeNetwork, node: &Node) {
     let Some(text) = told(node) else { return };
     let Some(ipv6) = Ipv6::read(&text) else {
         tracing::warn!(text, "the node's ranges of IPv6 cannot be read");
         return;
     };
-    let known = *agent.ipv6.borrow();
+    let known = *network.ipv6.borrow();
     if known == Some(ipv6) || !forwards().await {
         return;
     }
-    if let Err(error) = store::write_json(&agent.config.data.join(FILE), &text) {
+    if let Err(error) = checkpoint::write_json(&network.context.config.data.join(FILE), &text) {
         tracing::warn!(%error, "the node's ranges of IPv6 were not kept");
     }
     tracing::info!(pods = %ipv6.pods, "new pods have IPv6");
-    agent.ipv6.send_replace(Some(ipv6));
+    network.ipv6.send_replace(Some(ipv6));
     // Its own address belongs into its status from now on.
-    agent.node_changed.notify_one();
+    network.context.node_changed.notify_one();
 }
 
 /// Has the machine pass packets of IPv6 on; false where it cannot.

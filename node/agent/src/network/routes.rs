@@ -1,7 +1,6 @@
 //! Routes to the other nodes' pods.
 
-use crate::agent::Agent;
-use crate::balancers;
+use crate::network::{NodeNetwork, loadbalancer};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,15 +37,15 @@ fn peer(object: &Value) -> Option<PeerRoute> {
 }
 
 /// Follows the nodes and keeps a route to each, until `shutdown`.
-pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
+pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
     let own_cidr = tokio::select! {
-        cidr = agent.pod_cidr() => cidr,
+        cidr = network.pod_cidr() => cidr,
         () = shutdown.cancelled() => return,
     };
-    let ipv4 = own_cidr.zip(agent.config.ipv4_ranges());
-    let mut ipv6_ranges = agent.ipv6.subscribe();
+    let ipv4 = own_cidr.zip(network.context.config.ipv4_ranges());
+    let mut ipv6_ranges = network.ipv6.subscribe();
     let (_informer, mut changes) = Informer::start(
-        agent.client.clone(),
+        network.context.client.clone(),
         kinds::NODE,
         InformerOptions::default(),
     );
@@ -67,13 +66,13 @@ pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
             };
             let Some(change) = change else { return };
             let before = changed;
-            agent
+            network
                 .candidates
-                .send_if_modified(|all| balancers::take_node(all, &change));
+                .send_if_modified(|all| loadbalancer::take_node(all, &change));
             match change {
                 Change::Upsert(object) => {
                     let name = meta::name(&object).to_owned();
-                    let new = peer(&object).filter(|p| p.node != agent.config.name);
+                    let new = peer(&object).filter(|p| p.node != network.context.config.name);
                     if new.as_ref() != peers.get(&name) {
                         changed = true;
                         match new {
@@ -95,7 +94,7 @@ pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
             continue;
         }
         let list: Vec<PeerRoute> = peers.values().cloned().collect();
-        let mut routes = NodeRoutes::new(agent.config.internal_ip);
+        let mut routes = NodeRoutes::new(network.context.config.internal_ip);
         if let Some((pods, (_, services))) = ipv4 {
             routes = routes.with_ipv4(pods, services);
         }
@@ -106,7 +105,7 @@ pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
         let written = tokio::task::spawn_blocking(move || routes.sync(&list)).await;
         pause = match written {
             Ok(Ok(report)) if report.failed.is_empty() => {
-                agent.set_network_problem("routes", None);
+                network.set_network_problem("routes", None);
                 RESYNC
             }
             Ok(Ok(report)) => {
@@ -117,7 +116,7 @@ pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
             }
             Ok(Err(error)) => {
                 tracing::error!(%error, "routes could not be written");
-                agent.set_network_problem("routes", Some(error.to_string()));
+                network.set_network_problem("routes", Some(error.to_string()));
                 RETRY
             }
             Err(error) => {

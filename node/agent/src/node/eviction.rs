@@ -11,17 +11,28 @@ use tokio_util::sync::CancellationToken;
 use trireme_node_lifecycle::eviction::{self, Shortage, Signal, Supply, Usage};
 use trireme_node_lifecycle::{Report, manifest};
 
-use crate::agent::Agent;
-use crate::pods::{PodHandle, PodSeen};
-use crate::running::running;
-use crate::store::PodDirectory;
-use crate::worker::Mail;
-use crate::{garbage, machine, volumes};
+use crate::context::NodeContext;
+use crate::context::mailbox::Mail;
+use crate::context::pod_index::{PodHandle, PodIndex, PodSeen};
+use crate::host::checkpoint::PodDirectory;
+use crate::host::machine;
+use crate::node::image_gc::{self, ImageGc};
+use crate::pod::running_containers::running;
+use crate::volumes;
+use trireme_container::Runtime;
 
 /// Looking through the files of pods may take this part of the time at most.
 const LOOKING_SHARE: u32 = 20;
 /// Longest that a pod that has to go is waited for, before another one has to.
 const PATIENCE: Duration = Duration::from_secs(30);
+
+/// What the eviction loop needs to measure pods and to reclaim resources.
+pub(crate) struct EvictionManager {
+    pub context: Arc<NodeContext>,
+    pub pods: Arc<PodIndex>,
+    pub runtime: Runtime,
+    pub image_gc: Arc<ImageGc>,
+}
 
 /// What the node has now.
 pub(crate) fn supplies(data: &Path) -> Vec<Supply> {
@@ -46,30 +57,30 @@ pub(crate) fn supplies(data: &Path) -> Vec<Supply> {
     found.into_iter().flatten().collect()
 }
 
-pub(crate) async fn watch(agent: Arc<Agent>, shutdown: CancellationToken) {
+pub(crate) async fn watch(manager: Arc<EvictionManager>, shutdown: CancellationToken) {
     let mut looked = (Instant::now(), Duration::ZERO);
     loop {
         tokio::select! {
-            () = tokio::time::sleep(agent.config.eviction_period) => {}
+            () = tokio::time::sleep(manager.context.config.eviction_period) => {}
             () = shutdown.cancelled() => return,
         }
         // Files are many: who has looked for a second waits for twenty.
         if looked.0.elapsed() >= looked.1 * LOOKING_SHARE {
             let began = Instant::now();
-            end_greedy(&agent).await;
+            end_greedy(&manager).await;
             looked = (Instant::now(), began.elapsed());
         }
-        relieve(&agent).await;
+        relieve(&manager).await;
     }
 }
 
 /// Ends the pods that take more of the disk than they may.
-async fn end_greedy(agent: &Arc<Agent>) {
-    for (handle, seen) in living(agent) {
+async fn end_greedy(manager: &Arc<EvictionManager>) {
+    for (handle, seen) in living(manager) {
         if !eviction::is_bounded(&seen.pod) {
             continue;
         }
-        let usage = measure(agent, &seen, true).await;
+        let usage = measure(manager, &seen, true).await;
         if let Some(outcome) = eviction::over_its_limit(&seen.pod, &usage) {
             let _ = handle
                 .mail
@@ -80,33 +91,33 @@ async fn end_greedy(agent: &Arc<Agent>) {
 }
 
 /// Ends one pod where something is short. What no pod can give back holds up nothing else.
-async fn relieve(agent: &Arc<Agent>) {
-    let supplies = supplies(&agent.config.data);
-    for shortage in agent.config.eviction.short(&supplies) {
-        if make_room(agent, shortage).await {
+async fn relieve(manager: &Arc<EvictionManager>) {
+    let supplies = supplies(&manager.context.config.data);
+    for shortage in manager.context.config.eviction.short(&supplies) {
+        if make_room(manager, shortage).await {
             return;
         }
     }
 }
 
 /// Ends a pod for what is short, unless something else gives it back; answers whether one had to go.
-async fn make_room(agent: &Arc<Agent>, mut shortage: Shortage) -> bool {
-    let thresholds = &agent.config.eviction;
-    let data = &agent.config.data;
+async fn make_room(manager: &Arc<EvictionManager>, mut shortage: Shortage) -> bool {
+    let thresholds = &manager.context.config.eviction;
+    let data = &manager.context.config.data;
     let on_disk = matches!(shortage.signal, Signal::Disk | Signal::Inodes);
     if on_disk {
         // Images that nobody uses go before pods do.
-        garbage::free(agent).await;
+        image_gc::free(&manager.image_gc).await;
         let again = thresholds.short(&supplies(data));
         match again.into_iter().find(|it| it.signal == shortage.signal) {
             Some(still) => shortage = still,
             None => return false,
         }
     }
-    let living = living(agent);
+    let living = living(manager);
     let mut measured = Vec::new();
     for (_, seen) in &living {
-        measured.push(measure(agent, seen, on_disk).await);
+        measured.push(measure(manager, seen, on_disk).await);
     }
     let pods: Vec<(&Pod, &Usage)> = living
         .iter()
@@ -136,8 +147,8 @@ async fn make_room(agent: &Arc<Agent>, mut shortage: Shortage) -> bool {
 }
 
 /// Pods whose containers run, and that nobody has told to go.
-fn living(agent: &Agent) -> Vec<(PodHandle, PodSeen)> {
-    let all = agent.pods.all().into_iter().map(|handle| {
+fn living(manager: &EvictionManager) -> Vec<(PodHandle, PodSeen)> {
+    let all = manager.pods.all().into_iter().map(|handle| {
         let seen = handle.seen.borrow().clone();
         (handle, seen)
     });
@@ -150,25 +161,25 @@ fn living(agent: &Agent) -> Vec<(PodHandle, PodSeen)> {
     .collect()
 }
 
-async fn measure(agent: &Arc<Agent>, seen: &PodSeen, files: bool) -> Usage {
-    let (agent, seen) = (agent.clone(), seen.clone());
-    let measured = tokio::task::spawn_blocking(move || measure_now(&agent, &seen, files));
+async fn measure(manager: &Arc<EvictionManager>, seen: &PodSeen, files: bool) -> Usage {
+    let (manager, seen) = (manager.clone(), seen.clone());
+    let measured = tokio::task::spawn_blocking(move || measure_now(&manager, &seen, files));
     measured.await.unwrap_or_default()
 }
 
-fn measure_now(agent: &Agent, seen: &PodSeen, files: bool) -> Usage {
+fn measure_now(manager: &EvictionManager, seen: &PodSeen, files: bool) -> Usage {
     let mut usage = Usage::default();
     let uid = seen.pod.metadata.uid.clone().unwrap_or_default();
-    let directory = PodDirectory::new(&agent.config.data, &uid);
+    let directory = PodDirectory::new(&manager.context.config.data, &uid);
     let mut tree = Tree::default();
-    for one in running(agent, seen) {
+    for one in running(&manager.runtime, seen) {
         if let Some(stats) = &one.stats {
             let memory = stats.memory_working_set_bytes;
             usage.memory_bytes.insert(one.name.clone(), memory);
             usage.processes = usage.processes.saturating_add(stats.processes);
         }
         if files {
-            let mut bytes = tree.bytes(&agent.runtime.changes(&one.id));
+            let mut bytes = tree.bytes(&manager.runtime.changes(&one.id));
             if let Some(logs) = directory.log(&one.name, one.attempt).parent() {
                 bytes = bytes.saturating_add(tree.bytes(logs));
             }

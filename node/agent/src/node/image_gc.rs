@@ -1,20 +1,31 @@
 //! Removing images that nobody uses when the disk fills: the kubelet's thresholds.
 
-use crate::agent::Agent;
-use crate::machine;
-use crate::store::PodDirectory;
+use crate::context::NodeContext;
+use crate::context::pod_index::PodIndex;
+use crate::host::checkpoint::PodDirectory;
+use crate::host::machine;
+use crate::images::Images;
 use crate::volumes::image;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trireme_container::Runtime;
 use trireme_node_lifecycle::EventType;
 
 /// Images are looked at this often: the kubelet's ImageGCPeriod.
 const PERIOD: Duration = Duration::from_secs(300);
 /// Above this part of the disk in use, in percent, unused images are removed.
 const HIGH_PERCENT: u64 = 85;
+
+/// The image store, and the pods and containers whose images must be kept.
+pub(crate) struct ImageGc {
+    pub context: Arc<NodeContext>,
+    pub pods: Arc<PodIndex>,
+    pub runtime: Runtime,
+    pub images: Arc<Images>,
+}
 
 fn used_percent(free: u64, total: u64) -> u64 {
     if total == 0 {
@@ -24,16 +35,16 @@ fn used_percent(free: u64, total: u64) -> u64 {
 }
 
 /// Images and layers that containers use or are about to.
-fn in_use(agent: &Agent) -> (BTreeSet<String>, BTreeSet<PathBuf>) {
+fn in_use(gc: &ImageGc) -> (BTreeSet<String>, BTreeSet<PathBuf>) {
     let mut names = BTreeSet::new();
     let mut layers = BTreeSet::new();
-    for handle in agent.pods.all() {
+    for handle in gc.pods.all() {
         let seen = handle.seen.borrow().clone();
         for found in trireme_node_lifecycle::containers(&seen.pod) {
             names.extend(found.container.image);
         }
         let uid = seen.pod.metadata.uid.as_deref().unwrap_or_default();
-        let directory = PodDirectory::new(&agent.config.data, uid);
+        let directory = PodDirectory::new(&gc.context.config.data, uid);
         for (volume, source) in image::all(&seen.pod) {
             names.extend(source.reference.clone());
             layers.extend(image::layers(&directory, volume).unwrap_or_default());
@@ -45,43 +56,45 @@ fn in_use(agent: &Agent) -> (BTreeSet<String>, BTreeSet<PathBuf>) {
             }
         }
     }
-    for image in &agent.config.builtin_images {
+    for image in &gc.context.config.builtin_images {
         names.insert(image.reference.clone());
     }
-    for container in agent.runtime.list().unwrap_or_default() {
+    for container in gc.runtime.list().unwrap_or_default() {
         layers.extend(container.spec.layers);
     }
     (names, layers)
 }
 
 /// Looks at the disk now and then until `shutdown`.
-pub(crate) async fn collect(agent: Arc<Agent>, shutdown: CancellationToken) {
+pub(crate) async fn collect(gc: Arc<ImageGc>, shutdown: CancellationToken) {
     loop {
         tokio::select! {
             () = tokio::time::sleep(PERIOD) => {}
             () = shutdown.cancelled() => return,
         }
-        let Some((left, total)) = machine::disk_bytes(&agent.config.data) else {
+        let Some((left, total)) = machine::disk_bytes(&gc.context.config.data) else {
             continue;
         };
         if used_percent(left, total) < HIGH_PERCENT {
             continue;
         }
-        if free(&agent).await == Some(0) {
+        if free(&gc).await == Some(0) {
             let message = format!(
                 "Disk usage is over {HIGH_PERCENT}% and no image can be removed: all are in use"
             );
             let reason = "FreeDiskSpaceFailed";
-            let name = &agent.config.name;
-            agent.events.node(name, EventType::Warning, reason, message);
+            let name = &gc.context.config.name;
+            gc.context
+                .events
+                .node(name, EventType::Warning, reason, message);
         }
     }
 }
 
 /// Removes the images that nobody uses; answers how many bytes that gave.
-pub(crate) async fn free(agent: &Agent) -> Option<u64> {
-    let (names, layers) = in_use(agent);
-    match agent.images.collect(&names, &layers).await {
+pub(crate) async fn free(gc: &ImageGc) -> Option<u64> {
+    let (names, layers) = in_use(gc);
+    match gc.images.collect(&names, &layers).await {
         Ok(freed) => {
             tracing::info!(freed_bytes = freed, "unused images were removed");
             Some(freed)

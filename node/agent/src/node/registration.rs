@@ -1,9 +1,14 @@
 //! The Node object and its lease: this node as the cluster sees it.
 
-use crate::agent::Agent;
+use crate::context::NodeContext;
+use crate::devices::DeviceManager;
 use crate::devices::registration::give_up;
-use crate::machine::Machine;
-use crate::{eviction, runtime_class};
+use crate::host::machine::Machine;
+use crate::images::Images;
+use crate::network::NodeNetwork;
+use crate::node::eviction;
+use crate::security::runtime_class;
+use crate::volumes::VolumeManager;
 use futures_util::future::select_ok;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
@@ -41,6 +46,15 @@ const IMAGES_MAX: usize = 50;
 const KUBELET_VERSION_PREFIX: &str = "v1.36.0-trireme";
 const RUNTIME_VERSION: &str = "youki://0.7.0";
 
+/// The subsystems whose state is reported in the node status.
+pub(crate) struct StatusReporter {
+    pub context: Arc<NodeContext>,
+    pub network: Arc<NodeNetwork>,
+    pub images: Arc<Images>,
+    pub device_manager: Arc<DeviceManager>,
+    pub volumes: Arc<VolumeManager>,
+}
+
 struct Pressures {
     memory: bool,
     disk: bool,
@@ -48,11 +62,12 @@ struct Pressures {
 }
 
 /// The node says that it is short of what it evicts pods for.
-fn pressures(agent: &Agent) -> Pressures {
-    let short = agent
+fn pressures(reporter: &StatusReporter) -> Pressures {
+    let short = reporter
+        .context
         .config
         .eviction
-        .short(&eviction::supplies(&agent.config.data));
+        .short(&eviction::supplies(&reporter.context.config.data));
     let is_short = |of: &[Signal]| short.iter().any(|it| of.contains(&it.signal));
     Pressures {
         memory: is_short(&[Signal::Memory]),
@@ -61,13 +76,13 @@ fn pressures(agent: &Agent) -> Pressures {
     }
 }
 
-fn quantities(machine: &Machine, agent: &Agent) -> Value {
+fn quantities(machine: &Machine, reporter: &StatusReporter) -> Value {
     json!({
         "cpu": machine.cpus.to_string(),
         "memory": format!("{}Ki", machine.memory_bytes / 1024),
         "ephemeral-storage": format!("{}Ki", machine.storage_bytes / 1024),
         "hugepages-2Mi": "0",
-        "pods": agent.config.max_pods.to_string(),
+        "pods": reporter.context.config.max_pods.to_string(),
     })
 }
 
@@ -96,8 +111,8 @@ fn condition(
     })
 }
 
-fn images(agent: &Agent) -> Vec<Value> {
-    let mut images = agent.images.store().list().unwrap_or_default();
+fn images(reporter: &StatusReporter) -> Vec<Value> {
+    let mut images = reporter.images.store().list().unwrap_or_default();
     images.sort_by_key(|image| std::cmp::Reverse(image.size_bytes));
     images
         .into_iter()
@@ -111,9 +126,14 @@ fn images(agent: &Agent) -> Vec<Value> {
         .collect()
 }
 
-fn status(agent: &Agent, machine: &Machine, old: Option<&Value>, now: Timestamp) -> Value {
-    let pressure = pressures(agent);
-    let ready = agent.network_problem();
+fn status(
+    reporter: &StatusReporter,
+    machine: &Machine,
+    old: Option<&Value>,
+    now: Timestamp,
+) -> Value {
+    let pressure = pressures(reporter);
+    let ready = reporter.network.network_problem();
     let conditions = [
         if pressure.memory {
             condition(
@@ -184,25 +204,26 @@ fn status(agent: &Agent, machine: &Machine, old: Option<&Value>, now: Timestamp)
             Some(problem) => condition(old, "Ready", false, "KubeletNotReady", problem, now),
         },
     ];
-    let mut addresses = vec![json!({"type": "InternalIP", "address": agent.config.internal_ip})];
-    if let Some(ip) = agent.addresses().second {
+    let mut addresses =
+        vec![json!({"type": "InternalIP", "address": reporter.context.config.internal_ip})];
+    if let Some(ip) = reporter.network.addresses().second {
         addresses.push(json!({"type": "InternalIP", "address": ip}));
     }
-    addresses.push(json!({"type": "Hostname", "address": agent.config.name}));
+    addresses.push(json!({"type": "Hostname", "address": reporter.context.config.name}));
     // Merged by type otherwise, of which there may be two.
     addresses.push(json!({"$patch": "replace"}));
     json!({
         "addresses": addresses,
-        "capacity": quantities(machine, agent),
-        "allocatable": quantities(machine, agent),
+        "capacity": quantities(machine, reporter),
+        "allocatable": quantities(machine, reporter),
         "conditions": conditions,
         "runtimeHandlers": runtime_class::HANDLERS.map(|name| json!({
             "name": name,
             "features": {"recursiveReadOnlyMounts": true, "userNamespaces": trireme_container::can_have_users()},
         })),
         "features": {"supplementalGroupsPolicy": true},
-        "daemonEndpoints": {"kubeletEndpoint": {"Port": agent.config.listen.port()}},
-        "images": images(agent),
+        "daemonEndpoints": {"kubeletEndpoint": {"Port": reporter.context.config.listen.port()}},
+        "images": images(reporter),
         "nodeInfo": {
             "machineID": machine.machine_id,
             "systemUUID": machine.system_uuid,
@@ -210,7 +231,7 @@ fn status(agent: &Agent, machine: &Machine, old: Option<&Value>, now: Timestamp)
             "kernelVersion": machine.kernel,
             "osImage": machine.os_image,
             "containerRuntimeVersion": RUNTIME_VERSION,
-            "kubeletVersion": format!("{KUBELET_VERSION_PREFIX}{}", agent.config.version),
+            "kubeletVersion": format!("{KUBELET_VERSION_PREFIX}{}", reporter.context.config.version),
             "kubeProxyVersion": "",
             "operatingSystem": "linux",
             "architecture": machine.architecture,
@@ -218,15 +239,15 @@ fn status(agent: &Agent, machine: &Machine, old: Option<&Value>, now: Timestamp)
     })
 }
 
-fn labels(agent: &Agent, machine: &Machine) -> Value {
+fn labels(reporter: &StatusReporter, machine: &Machine) -> Value {
     let mut labels = json!({
-        "kubernetes.io/hostname": agent.config.name,
+        "kubernetes.io/hostname": reporter.context.config.name,
         "kubernetes.io/os": "linux",
         "kubernetes.io/arch": machine.architecture,
         "beta.kubernetes.io/os": "linux",
         "beta.kubernetes.io/arch": machine.architecture,
     });
-    for (key, value) in &agent.config.labels {
+    for (key, value) in &reporter.context.config.labels {
         if kinds::may_label_itself(key) {
             labels[key] = value.as_str().into();
         } else {
@@ -241,8 +262,8 @@ fn labels(agent: &Agent, machine: &Machine) -> Value {
 
 /// Where this node keeps volumes: those who make them write it into each, so that it stays when the agent's directory
 /// becomes another one.
-fn annotations(agent: &Agent) -> Value {
-    let directory = agent.config.data.join("volumes");
+fn annotations(reporter: &StatusReporter) -> Value {
+    let directory = reporter.context.config.data.join("volumes");
     let directory = std::path::absolute(&directory).unwrap_or(directory);
     json!({DIRECTORY: directory.display().to_string()})
 }
@@ -265,16 +286,17 @@ pub(crate) fn parse_taint(text: &str) -> Option<Value> {
 }
 
 /// Creates the Node, or brings an existing one up to date; tries until it succeeds.
-async fn register(agent: &Agent, machine: &Machine) -> Value {
-    let name = &agent.config.name;
+async fn register(reporter: &StatusReporter, machine: &Machine) -> Value {
+    let name = &reporter.context.config.name;
     loop {
-        let result = match agent.client.get(kinds::NODE, "", name).await {
+        let result = match reporter.context.client.get(kinds::NODE, "", name).await {
             Ok(node) => {
                 let patch = json!({"metadata": {
-                    "labels": labels(agent, machine),
-                    "annotations": annotations(agent),
+                    "labels": labels(reporter, machine),
+                    "annotations": annotations(reporter),
                 }});
-                match agent
+                match reporter
+                    .context
                     .client
                     .patch(kinds::NODE, "", name, "", PatchType::StrategicMerge, &patch)
                     .await
@@ -289,7 +311,8 @@ async fn register(agent: &Agent, machine: &Machine) -> Value {
                 }
             }
             Err(error) if error.is_not_found() => {
-                let taints: Vec<Value> = agent
+                let taints: Vec<Value> = reporter
+                    .context
                     .config
                     .taints
                     .iter()
@@ -300,15 +323,15 @@ async fn register(agent: &Agent, machine: &Machine) -> Value {
                     "kind": "Node",
                     "metadata": {
                         "name": name,
-                        "labels": labels(agent, machine),
-                        "annotations": annotations(agent),
+                        "labels": labels(reporter, machine),
+                        "annotations": annotations(reporter),
                     },
                     "spec": {},
                 });
                 if !taints.is_empty() {
                     node["spec"]["taints"] = taints.into();
                 }
-                agent.client.create(kinds::NODE, "", &node).await
+                reporter.context.client.create(kinds::NODE, "", &node).await
             }
             Err(error) => Err(error),
         };
@@ -334,14 +357,14 @@ fn substance(status: &Value) -> Value {
 }
 
 /// Registers the node and keeps its status up to date, until `shutdown`.
-pub(crate) async fn keep_status(agent: Arc<Agent>, shutdown: CancellationToken) {
-    let machine = Machine::read(&agent.config.data);
+pub(crate) async fn keep_status(reporter: Arc<StatusReporter>, shutdown: CancellationToken) {
+    let machine = Machine::read(&reporter.context.config.data);
     let mut node = tokio::select! {
-        node = register(&agent, &machine) => node,
+        node = register(&reporter, &machine) => node,
         () = shutdown.cancelled() => return,
     };
-    agent.events.node(
-        &agent.config.name,
+    reporter.context.events.node(
+        &reporter.context.config.name,
         EventType::Normal,
         "Starting",
         "Starting kubelet.".to_owned(),
@@ -349,22 +372,25 @@ pub(crate) async fn keep_status(agent: Arc<Agent>, shutdown: CancellationToken) 
     let mut written: Option<(Value, Timestamp)> = None;
     loop {
         let now = Timestamp::now();
-        let seen = agent.node.borrow().clone();
+        let seen = reporter.context.node.borrow().clone();
         let overruled = seen.as_deref().is_some_and(is_overruled);
         if overruled && let Some(Ok(object)) = seen.as_deref().map(Written::write) {
             // Transition times follow what the API shows, not what was last written.
             node = object;
         }
-        let mut status = status(&agent, &machine, Some(&node), now);
+        let mut status = status(&reporter, &machine, Some(&node), now);
         for (name, amount) in seen.as_deref().map(extended_resources).unwrap_or_default() {
             status["allocatable"][name] = amount;
         }
-        let used = agent.drivers.in_use(&agent.config.data);
+        let used = reporter
+            .volumes
+            .drivers
+            .in_use(&reporter.context.config.data);
         status["volumesInUse"] = match used.is_empty() {
             true => Value::Null,
             false => json!(used),
         };
-        let devices = agent.devices.amounts(now);
+        let devices = reporter.device_manager.devices.amounts(now);
         for (name, (all, free)) in &devices.all {
             status["capacity"][name] = all.to_string().into();
             status["allocatable"][name] = free.to_string().into();
@@ -377,12 +403,13 @@ pub(crate) async fn keep_status(agent: Arc<Agent>, shutdown: CancellationToken) 
             });
         if due {
             let patch = json!({"status": status});
-            let patched = agent
+            let patched = reporter
+                .context
                 .client
                 .patch(
                     kinds::NODE,
                     "",
-                    &agent.config.name,
+                    &reporter.context.config.name,
                     "status",
                     PatchType::StrategicMerge,
                     &patch,
@@ -391,14 +418,14 @@ pub(crate) async fn keep_status(agent: Arc<Agent>, shutdown: CancellationToken) 
             match patched {
                 Ok(object) => {
                     let version = meta::resource_version(&object).parse().unwrap_or(0);
-                    agent.drivers.told(used, version);
+                    reporter.volumes.drivers.told(used, version);
                     node = object;
                     written = Some((substance(&status), now));
-                    give_up(&agent, &devices.given_up).await;
+                    give_up(&reporter.device_manager, &devices.given_up).await;
                 }
                 Err(error) if error.is_not_found() => {
                     tokio::select! {
-                        made = register(&agent, &machine) => node = made,
+                        made = register(&reporter, &machine) => node = made,
                         () = shutdown.cancelled() => return,
                     }
                     continue;
@@ -414,7 +441,7 @@ pub(crate) async fn keep_status(agent: Arc<Agent>, shutdown: CancellationToken) 
         }
         tokio::select! {
             () = tokio::time::sleep(STATUS_PERIOD) => {}
-            () = agent.node_changed.notified() => {}
+            () = reporter.context.node_changed.notified() => {}
             () = shutdown.cancelled() => return,
         }
     }
@@ -441,7 +468,7 @@ fn lease(name: &str, node_uid: Option<&str>, now: Timestamp) -> Value {
 }
 
 /// Renews the node's lease until `shutdown`.
-pub(crate) async fn keep_lease(agent: Arc<Agent>, shutdown: CancellationToken) {
+pub(crate) async fn keep_lease(context: Arc<NodeContext>, shutdown: CancellationToken) {
     let mut ticker = tokio::time::interval(LEASE_PERIOD);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -449,7 +476,7 @@ pub(crate) async fn keep_lease(agent: Arc<Agent>, shutdown: CancellationToken) {
             _ = ticker.tick() => {}
             () = shutdown.cancelled() => return,
         }
-        let renewing = hedged(|| renew_lease(&agent), || agent.client.fail_over());
+        let renewing = hedged(|| renew_lease(&context), || context.client.fail_over());
         if let Some(Err(error)) = shutdown.run_until_cancelled(renewing).await {
             tracing::warn!(%error, "the node's lease was not renewed");
         }
@@ -470,9 +497,9 @@ async fn hedged<T, E, F: Future<Output = Result<T, E>>>(
     Ok(select_ok([first, Box::pin(attempt())]).await?.0)
 }
 
-async fn renew_lease(agent: &Agent) -> Result<Value, trireme_client::Error> {
-    let (client, name) = (&agent.client, &agent.config.name);
-    let node = agent.node.borrow().clone();
+async fn renew_lease(context: &NodeContext) -> Result<Value, trireme_client::Error> {
+    let (client, name) = (&context.client, &context.config.name);
+    let node = context.node.borrow().clone();
     let uid = node.as_ref().and_then(|it| it.metadata.uid.as_deref());
     let lease = lease(name, uid, Timestamp::now());
     let patched = client.patch(
@@ -526,15 +553,16 @@ fn extended_resources(node: &Node) -> BTreeMap<String, Value> {
 
 /// Follows this node's own object.
 pub(crate) async fn follow_node(
-    agent: Arc<Agent>,
+    context: Arc<NodeContext>,
+    device_manager: Arc<DeviceManager>,
     sender: watch::Sender<Option<Arc<Node>>>,
     shutdown: CancellationToken,
 ) {
     let options = InformerOptions {
-        field_selector: format!("metadata.name={}", agent.config.name),
+        field_selector: format!("metadata.name={}", context.config.name),
         ..InformerOptions::default()
     };
-    let (_informer, mut changes) = Informer::start(agent.client.clone(), kinds::NODE, options);
+    let (_informer, mut changes) = Informer::start(context.client.clone(), kinds::NODE, options);
     loop {
         let change = tokio::select! {
             change = changes.recv() => change,
@@ -544,11 +572,11 @@ pub(crate) async fn follow_node(
             Some(Change::Upsert(object)) => match Node::read(object) {
                 Ok(node) => {
                     let given = extended_resources(&node);
-                    let is_news = given.keys().any(|name| !agent.devices.knows(name));
+                    let is_news = given.keys().any(|name| !device_manager.devices.knows(name));
                     let due = is_overruled(&node) || is_news;
                     sender.send_replace(Some(Arc::new(node)));
                     if due {
-                        agent.node_changed.notify_one();
+                        context.node_changed.notify_one();
                     }
                 }
                 Err(error) => tracing::warn!(%error, "this node's own object cannot be read"),
@@ -556,7 +584,7 @@ pub(crate) async fn follow_node(
             // The status task makes it anew.
             Some(Change::Delete(_)) => {
                 sender.send_replace(None);
-                agent.node_changed.notify_one();
+                context.node_changed.notify_one();
             }
             Some(Change::Progress { .. }) => {}
             None => return,

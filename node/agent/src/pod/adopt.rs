@@ -1,10 +1,12 @@
 //! Taking over a pod that an earlier agent left: its containers go on as they are.
 
-use crate::execute::{self, Sandboxed};
-use crate::instance::{self, container_id};
-use crate::pods::{Inventory, is_live};
-use crate::worker::{Mail, Worker};
-use crate::{ipv6, start, volumes};
+use crate::context::mailbox::{Mail, Sandboxed};
+use crate::host::container_id::{self, container_id};
+use crate::network::ipv6;
+use crate::pod::dispatcher::{Inventory, is_live};
+use crate::pod::worker::Worker;
+use crate::pod::{execute, start};
+use crate::volumes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +26,7 @@ impl Worker {
             .containers(&uid)
             .iter()
             .filter_map(|status| {
-                let (_, name, attempt) = instance::parse(&status.id)?;
+                let (_, name, attempt) = container_id::parse(&status.id)?;
                 Some(((name.to_owned(), attempt), status.clone()))
             })
             .collect();
@@ -36,7 +38,7 @@ impl Worker {
             // Where the machine was restarted, nothing is mounted either.
             self.observe(Report::VolumesLost);
         }
-        volumes::csi::growth::watch(&self.agent, &self.pod);
+        volumes::csi::expand::watch(&self.manager.volumes, &self.pod);
         let mut current = Vec::new();
         for (name, record) in self.runtime.containers.clone() {
             let (attempt, starting) = match &record.instance {
@@ -81,11 +83,11 @@ impl Worker {
             return;
         };
         let host_network = self.pod.spec.as_ref().and_then(|s| s.host_network) == Some(true);
-        let netns = self.agent.network.path(&self.uid);
+        let netns = self.manager.network.pod_network.path(&self.uid);
         let sandbox = inventory
             .sandbox(&self.uid)
             .filter(|sandbox| sandbox.stands());
-        let network = self.agent.network.clone();
+        let network = self.manager.network.pod_network.clone();
         let attachments = tokio::task::spawn_blocking(move || network.list()).await;
         let connected = host_network
             || attachments.ok().and_then(Result::ok).is_some_and(|list| {
@@ -112,7 +114,7 @@ impl Worker {
             _ => {
                 self.set_sandbox(None);
                 self.observe(Report::SandboxLost);
-                if let Err(error) = execute::remove_sandbox(&self.agent, &self.uid).await {
+                if let Err(error) = execute::remove_sandbox(&self.manager, &self.uid).await {
                     tracing::warn!(
                         uid = self.uid,
                         error,
@@ -151,7 +153,7 @@ impl Worker {
     /// A start that was under way when the last agent ended: its shim goes on by itself.
     fn await_start(&mut self, name: &str, attempt: u32) {
         let id = container_id(&self.uid, name, attempt);
-        let (runtime, sender) = (self.agent.runtime.clone(), self.sender.clone());
+        let (runtime, sender) = (self.manager.runtime.clone(), self.sender.clone());
         let name = name.to_owned();
         self.tasks.spawn(async move {
             for _ in 0..LOOKS_MAX {

@@ -1,12 +1,12 @@
 //! From a pod's container to the runtime's order.
 
-use crate::agent::Agent;
 use crate::devices::Given;
-use crate::environment::{self, Sources};
-use crate::instance::container_id;
-use crate::store::PodDirectory;
+use crate::host::checkpoint::PodDirectory;
+use crate::host::container_id::container_id;
+use crate::pod::PodManager;
+use crate::pod::environment::{self, Sources};
+use crate::security::{apparmor, security_context, selinux};
 use crate::volumes;
-use crate::{apparmor, identity, selinux};
 use k8s_openapi::api::core::v1::{Container, Pod, VolumeMount};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -323,7 +323,7 @@ fn image_volumes(declared: &[String], taken: &[Mount]) -> Vec<Mount> {
 
 /// The runtime's order for one instance of a container.
 pub(crate) async fn order(
-    agent: &Agent,
+    manager: &PodManager,
     pod: &Pod,
     container: &Container,
     attempt: u32,
@@ -341,14 +341,14 @@ pub(crate) async fn order(
         .await
         .map_err(StartFailure::Config)?;
     let known: BTreeMap<String, String> = own.iter().cloned().collect();
-    let mut identity = identity::identity(pod, container, image, &pod_context, &context)?;
+    let mut identity = security_context::identity(pod, container, image, &pod_context, &context)?;
     let groups = &mut identity.user.supplemental_gids;
     for group in given.groups {
         if !groups.contains(&group) {
             groups.push(group);
         }
     }
-    let app_armor = apparmor::profile(pod, container, &agent.config.data).await;
+    let app_armor = apparmor::profile(pod, container, &manager.context.config.data).await;
     let app_armor = app_armor.map_err(StartFailure::Create)?;
     let args = command(
         container,
@@ -359,7 +359,11 @@ pub(crate) async fn order(
     if args.is_empty() {
         return Err(StartFailure::Create("no command specified".to_owned()));
     }
-    let (hostname, _) = crate::hosts::names(pod, &agent.config.name, &agent.config.cluster_domain);
+    let (hostname, _) = crate::pod::hosts::names(
+        pod,
+        &manager.context.config.name,
+        &manager.context.config.cluster_domain,
+    );
     let mut env: Vec<(String, String)> = Vec::new();
     let mut set =
         |name: &str, value: &str, replace: bool| match env.iter_mut().find(|(n, _)| n == name) {
@@ -398,7 +402,7 @@ pub(crate) async fn order(
         .clone()
         .filter(|dir| !dir.is_empty())
         .unwrap_or_else(|| image.config.working_dir.clone());
-    let seccomp = identity::seccomp(&pod_context, &context);
+    let seccomp = security_context::seccomp(&pod_context, &context);
     let capabilities = context.capabilities.unwrap_or_default();
     let sysctls = pod_context
         .sysctls
@@ -408,12 +412,20 @@ pub(crate) async fn order(
         .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
         .collect();
     let mut namespaces = sandbox.namespaces(network);
-    if let Some(target) = identity::target_processes(&agent.runtime, pod, container)? {
+    if let Some(target) = security_context::target_processes(&manager.runtime, pod, container)? {
         namespaces.pid = target;
     }
     let layers = &image.layers;
-    let selinux =
-        selinux::prepare(agent, pod, container, attempt, layers, sandbox, directory).await;
+    let selinux = selinux::prepare(
+        &manager.pods,
+        pod,
+        container,
+        attempt,
+        layers,
+        sandbox,
+        directory,
+    )
+    .await;
     let selinux = selinux.map_err(StartFailure::Create)?;
     let uid = pod.metadata.uid.clone().unwrap_or_default();
     let labels = [
@@ -451,7 +463,7 @@ pub(crate) async fn order(
         devices: given.nodes.into_iter().chain(disks).collect(),
         hooks: given.hooks,
         limits: limits_in(pod, container),
-        oom_score_adj: oom_score(pod, container, agent.node_memory_bytes()),
+        oom_score_adj: oom_score(pod, container, manager.context.node_memory_bytes()),
         tty: container.tty == Some(true),
         stdin: container.stdin == Some(true),
         stdin_once: container.stdin_once == Some(true),

@@ -1,108 +1,26 @@
 //! The pods of this node: which there are, and one worker for each.
 
-use crate::agent::Agent;
-use crate::references::Reference;
-use crate::static_pods::StaticPods;
-use crate::store::{PodDirectory, Record};
-use crate::worker::{Mail, Worker};
-use crate::{instance, manifests, resize};
-use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use crate::context::mailbox::Mail;
+use crate::context::object_cache::Reference;
+use crate::context::pod_index::{PodIndexWriter, is_terminal};
+use crate::host::checkpoint::{PodDirectory, Record};
+use crate::host::container_id;
+use crate::pod::static_pods::StaticPods;
+use crate::pod::worker::Worker;
+use crate::pod::{PodManager, manifests, resize};
+use k8s_openapi::api::core::v1::Pod;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
-use tokio::sync::{mpsc, watch};
+use std::sync::Arc;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use trireme_client::{Change, Informer, InformerOptions};
-use trireme_container::{ContainerState, ContainerStatus, PodSandbox};
+use trireme_container::{ContainerState, ContainerStatus, PodSandbox, Runtime};
 use trireme_model::typed::Typed;
 use trireme_model::{kinds, meta, mirror};
 use trireme_node_lifecycle::{
     EventRecord, EventType, Outcome, PodRuntime, admit, confinement, manifest, sysctl,
 };
-
-/// What everybody may know of a pod's worker.
-#[derive(Clone)]
-pub(crate) struct PodHandle {
-    pub mail: mpsc::Sender<Mail>,
-    pub seen: watch::Receiver<PodSeen>,
-}
-
-/// A pod with its state, as its worker last saw both.
-#[derive(Clone)]
-pub(crate) struct PodSeen {
-    pub pod: Arc<Pod>,
-    /// With what the node has granted in the place of what it asks for.
-    pub given: Arc<Pod>,
-    pub runtime: Arc<PodRuntime>,
-    pub status: Arc<PodStatus>,
-}
-
-/// Workers by pod uid.
-#[derive(Default)]
-pub(crate) struct Pods {
-    handles: Mutex<BTreeMap<String, PodHandle>>,
-}
-
-impl Pods {
-    fn handles(&self) -> MutexGuard<'_, BTreeMap<String, PodHandle>> {
-        // A panic while holding it leaves the map as it was.
-        self.handles
-            .lock()
-            .unwrap_or_else(|poison| poison.into_inner())
-    }
-
-    pub fn get(&self, uid: &str) -> Option<PodHandle> {
-        self.handles().get(uid).cloned()
-    }
-
-    fn insert(&self, uid: &str, handle: PodHandle) {
-        self.handles().insert(uid.to_owned(), handle);
-    }
-
-    fn remove(&self, uid: &str) {
-        self.handles().remove(uid);
-    }
-
-    pub fn all(&self) -> Vec<PodHandle> {
-        self.handles().values().cloned().collect()
-    }
-
-    /// Those that the node has taken and that have not ended.
-    pub fn admitted(&self) -> Vec<PodSeen> {
-        let all = self.all().into_iter();
-        all.map(|handle| handle.seen.borrow().clone())
-            .filter(|seen| !is_terminal(Some(&seen.status)) && seen.runtime.outcome.is_none())
-            .collect()
-    }
-
-    /// The pod of that name; of several the one that is not ending.
-    pub fn find(&self, namespace: &str, name: &str) -> Option<PodSeen> {
-        let mut found: Option<PodSeen> = None;
-        for handle in self.all() {
-            let seen = handle.seen.borrow().clone();
-            let metadata = &seen.pod.metadata;
-            if metadata.namespace.as_deref() != Some(namespace)
-                || metadata.name.as_deref() != Some(name)
-            {
-                continue;
-            }
-            let ending = |seen: &PodSeen| {
-                seen.pod.metadata.deletion_timestamp.is_some() || seen.runtime.gone
-            };
-            if found.as_ref().is_none_or(ending) {
-                found = Some(seen);
-            }
-        }
-        found
-    }
-}
-
-pub(crate) fn is_terminal(status: Option<&PodStatus>) -> bool {
-    matches!(
-        status.and_then(|s| s.phase.as_deref()),
-        Some("Failed" | "Succeeded")
-    )
-}
 
 /// What the runtime had when the agent started.
 pub(crate) struct Inventory {
@@ -122,15 +40,15 @@ impl Inventory {
         self.sandboxes.get(uid)
     }
 
-    fn read(agent: &Agent) -> Inventory {
+    fn read(runtime: &Runtime) -> Inventory {
         let mut inventory = Inventory {
             containers: BTreeMap::new(),
             sandboxes: BTreeMap::new(),
         };
-        match agent.runtime.list() {
+        match runtime.list() {
             Ok(list) => {
                 for status in list {
-                    if let Some((uid, _, _)) = instance::parse(&status.id) {
+                    if let Some((uid, _, _)) = container_id::parse(&status.id) {
                         inventory
                             .containers
                             .entry(uid.to_owned())
@@ -141,7 +59,7 @@ impl Inventory {
             }
             Err(error) => tracing::error!(%error, "containers could not be listed"),
         }
-        match agent.runtime.sandboxes() {
+        match runtime.sandboxes() {
             Ok(list) => {
                 for sandbox in list {
                     inventory
@@ -156,7 +74,8 @@ impl Inventory {
 }
 
 pub(crate) struct Dispatcher {
-    pub agent: Arc<Agent>,
+    pub manager: Arc<PodManager>,
+    index: PodIndexWriter,
     pub statics: StaticPods,
     workers: JoinSet<String>,
     /// Pods whose state was unreadable, and whose volumes are still here.
@@ -168,13 +87,15 @@ pub(crate) struct Dispatcher {
 
 /// Follows the pods bound to this node until `shutdown`.
 pub(crate) async fn follow(
-    agent: Arc<Agent>,
+    manager: Arc<PodManager>,
+    index: PodIndexWriter,
     records: Vec<Record>,
     mut references: mpsc::Receiver<Reference>,
     shutdown: CancellationToken,
 ) {
     let mut dispatcher = Dispatcher {
-        agent: agent.clone(),
+        manager: manager.clone(),
+        index,
         statics: StaticPods::default(),
         workers: JoinSet::new(),
         strays: Vec::new(),
@@ -182,12 +103,13 @@ pub(crate) async fn follow(
         shutdown: shutdown.clone(),
     };
     dispatcher.adopt(records).await;
-    let mut manifests = manifests::follow(agent.clone(), shutdown.clone());
+    let mut manifests = manifests::follow(manager.context.clone(), shutdown.clone());
     let options = InformerOptions {
-        field_selector: format!("spec.nodeName={}", agent.config.name),
+        field_selector: format!("spec.nodeName={}", manager.context.config.name),
         ..InformerOptions::default()
     };
-    let (_informer, mut changes) = Informer::start(agent.client.clone(), kinds::POD, options);
+    let (_informer, mut changes) =
+        Informer::start(manager.context.client.clone(), kinds::POD, options);
     let mut listed: Option<BTreeSet<String>> = Some(BTreeSet::new());
     loop {
         tokio::select! {
@@ -214,7 +136,7 @@ pub(crate) async fn follow(
                     if let Some(list) = listed.take() {
                         dispatcher.orphans(&list).await;
                         // Not before: who is not known yet may have the room.
-                        let watch = resize::watch(agent.clone(), shutdown.clone());
+                        let watch = resize::watch(manager.clone(), shutdown.clone());
                         dispatcher.beside.spawn(watch);
                     }
                 }
@@ -222,14 +144,14 @@ pub(crate) async fn follow(
             },
             Some(found) = manifests.recv() => dispatcher.found(found).await,
             Some(reference) = references.recv() => {
-                for uid in agent.references.users(&reference) {
+                for uid in manager.references.users(&reference) {
                     dispatcher.mail(&uid, Mail::ReferenceChanged).await;
                 }
             }
             Some(ended) = dispatcher.workers.join_next() => match ended {
                 Ok(uid) => {
-                    agent.pods.remove(&uid);
-                    agent.room_changed.notify_one();
+                    dispatcher.index.remove(&uid);
+                    manager.room_changed.notify_one();
                     dispatcher.freed().await;
                 }
                 Err(error) => tracing::error!(%error, "a pod's worker failed"),
@@ -244,8 +166,8 @@ pub(crate) async fn follow(
 impl Dispatcher {
     /// Takes over the pods that an earlier agent left.
     async fn adopt(&mut self, records: Vec<Record>) {
-        let agent = self.agent.clone();
-        let inventory = Arc::new(Inventory::read(&agent));
+        let manager = self.manager.clone();
+        let inventory = Arc::new(Inventory::read(&manager.runtime));
         let mut known = BTreeSet::new();
         for (uid, kept) in records {
             match kept {
@@ -255,8 +177,8 @@ impl Dispatcher {
                 }
                 None => {
                     tracing::warn!(uid, "a pod directory without a readable state is removed");
-                    let directory = PodDirectory::new(&agent.config.data, &uid);
-                    agent.devices.give_back(&uid, &directory);
+                    let directory = PodDirectory::new(&manager.context.config.data, &uid);
+                    manager.device_manager.devices.give_back(&uid, &directory);
                     if let Err(error) =
                         crate::volumes::remove(&directory).and_then(|()| directory.remove())
                     {
@@ -272,7 +194,7 @@ impl Dispatcher {
                 continue;
             }
             for container in containers {
-                if let Err(error) = agent.runtime.delete(&container.id).await {
+                if let Err(error) = manager.runtime.delete(&container.id).await {
                     tracing::warn!(id = container.id, %error, "a stray container could not be removed");
                 }
             }
@@ -282,11 +204,11 @@ impl Dispatcher {
             .keys()
             .filter(|uid| !known.contains(*uid))
         {
-            if let Err(error) = agent.runtime.remove_sandbox(uid).await {
+            if let Err(error) = manager.runtime.remove_sandbox(uid).await {
                 tracing::warn!(uid, %error, "a stray sandbox could not be removed");
             }
         }
-        let network = agent.network.clone();
+        let network = manager.network.pod_network.clone();
         let swept = tokio::task::spawn_blocking(move || {
             for attachment in network.list()? {
                 if !known.contains(&attachment.pod_uid) {
@@ -305,7 +227,7 @@ impl Dispatcher {
         let Some(uid) = pod.metadata.uid.clone() else {
             return;
         };
-        if self.agent.pods.get(&uid).is_some() {
+        if self.manager.pods.get(&uid).is_some() {
             self.mail(&uid, Mail::Pod(Arc::new(pod))).await;
             return;
         }
@@ -314,17 +236,23 @@ impl Dispatcher {
             return; // it ended before this agent's records begin: nothing of it is here
         }
         let now = trireme_client::now();
-        let mut runtime = PodRuntime::new(&self.agent.config.internal_ip.to_string(), now);
-        runtime.second_host_ip = self.agent.addresses().second.map(|ip| ip.to_string());
+        let mut runtime =
+            PodRuntime::new(&self.manager.context.config.internal_ip.to_string(), now);
+        runtime.second_host_ip = self
+            .manager
+            .network
+            .addresses()
+            .second
+            .map(|ip| ip.to_string());
         // A pod whose record was lost keeps the start time that it has reported.
         let reported = pod
             .status
             .as_ref()
             .and_then(|s| s.start_time.as_ref().map(|t| t.0));
         runtime.start_time = reported.or(runtime.start_time);
-        let agent = self.agent.clone();
+        let manager = self.manager.clone();
         // Until its worker holds the room that it was found to have.
-        let _room = agent.room.lock().await;
+        let _room = manager.room.lock().await;
         if !deleting && let Err(outcome) = self.admit(&pod) {
             self.refuse(&pod, &mut runtime, outcome);
         }
@@ -339,16 +267,16 @@ impl Dispatcher {
             message: outcome.message.clone(),
             container: None,
         };
-        self.agent.events.pod(pod, record);
+        self.manager.context.events.pod(pod, record);
         runtime.outcome = Some(outcome);
     }
 
     /// Whether the node takes the pod beside those it has.
     fn admit(&self, pod: &Pod) -> Result<(), Outcome> {
-        let Some(node) = self.agent.node.borrow().clone() else {
+        let Some(node) = self.manager.context.node.borrow().clone() else {
             return Ok(());
         };
-        let others = self.agent.pods.admitted();
+        let others = self.manager.pods.admitted();
         let others: Vec<&Pod> = others.iter().map(|seen| &*seen.given).collect();
         admit::admit(&node, &others, pod)?;
         self.allows(pod)
@@ -356,14 +284,15 @@ impl Dispatcher {
 
     /// Whether pods may have here what it asks for.
     pub fn allows(&self, pod: &Pod) -> Result<(), Outcome> {
-        sysctl::admit(pod, &self.agent.config.allowed_unsafe_sysctls)?;
-        confinement::admit(pod, crate::machine::security_modules())
+        sysctl::admit(pod, &self.manager.context.config.allowed_unsafe_sysctls)?;
+        confinement::admit(pod, crate::host::machine::security_modules())
     }
 
     pub fn start(&mut self, pod: Pod, runtime: PodRuntime, inventory: Option<Arc<Inventory>>) {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
-        let (handle, worker) = Worker::new(self.agent.clone(), pod, runtime, self.shutdown.clone());
-        self.agent.pods.insert(&uid, handle);
+        let (handle, worker) =
+            Worker::new(self.manager.clone(), pod, runtime, self.shutdown.clone());
+        self.index.insert(&uid, handle);
         self.workers.spawn(async move {
             worker.run(inventory).await;
             uid
@@ -371,7 +300,7 @@ impl Dispatcher {
     }
 
     pub async fn mail(&self, uid: &str, mail: Mail) {
-        if let Some(handle) = self.agent.pods.get(uid) {
+        if let Some(handle) = self.manager.pods.get(uid) {
             // An error means that the worker has just ended.
             let _ = handle.mail.send(mail).await;
         }
@@ -385,11 +314,11 @@ impl Dispatcher {
 
     /// Removes what is left of a pod that nobody knows.
     fn clear(&mut self, uid: String) {
-        let (agent, shutdown) = (self.agent.clone(), self.shutdown.clone());
+        let (manager, shutdown) = (self.manager.clone(), self.shutdown.clone());
         self.beside.spawn(async move {
-            let directory = PodDirectory::new(&agent.config.data, &uid);
+            let directory = PodDirectory::new(&manager.context.config.data, &uid);
             tokio::select! {
-                () = crate::volumes::clear(&agent, None, &directory) => {
+                () = crate::volumes::clear(&manager.volumes, None, &directory) => {
                     if let Err(error) = directory.remove() {
                         tracing::warn!(uid, %error, "a pod directory could not be removed");
                     }
@@ -401,11 +330,11 @@ impl Dispatcher {
 
     async fn orphans(&mut self, listed: &BTreeSet<String>) {
         for uid in std::mem::take(&mut self.strays) {
-            if self.agent.pods.get(&uid).is_none() {
+            if self.manager.pods.get(&uid).is_none() {
                 self.clear(uid);
             }
         }
-        for handle in self.agent.pods.all() {
+        for handle in self.manager.pods.all() {
             let seen = handle.seen.borrow().clone();
             let uid = seen.pod.metadata.uid.clone().unwrap_or_default();
             if !listed.contains(&uid) && !manifest::is_static(&seen.pod) {

@@ -1,9 +1,10 @@
 //! A container's environment variables.
 
-use crate::downward::{self, Facts};
-use crate::references::{self, Reference, ReferenceKind, References};
-use crate::store::PodDirectory;
-use crate::{beneath, volumes};
+use crate::context::downward_api::{self, Facts};
+use crate::context::object_cache::{self, Reference, ReferenceKind, References};
+use crate::host::checkpoint::PodDirectory;
+use crate::host::safe_open;
+use crate::volumes;
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, FileKeySelector, Pod};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -140,7 +141,7 @@ async fn fetch(
         name: name.to_owned(),
     };
     match sources.references.get(&reference).await? {
-        Some(object) => Ok(Some(references::data(kind, &object))),
+        Some(object) => Ok(Some(object_cache::data(kind, &object))),
         None if optional == Some(true) => Ok(None),
         None => Err(format!("{} {name:?} not found", kind.title())),
     }
@@ -156,7 +157,7 @@ fn from_file(
     let volume =
         volumes::volumes(pod).find(|it| it.name == selector.volume_name && it.empty_dir.is_some());
     let volume = volume.ok_or_else(|| io::Error::other("the pod has no such emptyDir"))?;
-    let file = match beneath::open(&volumes::host_path(directory, volume), &selector.path) {
+    let file = match safe_open::open(&volumes::host_path(directory, volume), &selector.path) {
         Err(error) if optional && error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened?,
     };
@@ -179,7 +180,7 @@ async fn from_source(
     sources: &Sources<'_>,
 ) -> Result<Option<String>, String> {
     if let Some(selector) = &source.field_ref {
-        return downward::field(pod, sources.facts, selector).map(Some);
+        return downward_api::field(pod, sources.facts, selector).map(Some);
     }
     if let Some(selector) = &source.file_key_ref {
         return from_file(pod, selector, sources.directory).map_err(|cause| {
@@ -192,7 +193,8 @@ async fn from_source(
             .into_iter()
             .map(|found| found.container)
             .collect();
-        return downward::resource(&all, Some(&container.name), sources.facts, selector).map(Some);
+        return downward_api::resource(&all, Some(&container.name), sources.facts, selector)
+            .map(Some);
     }
     let (kind, title, name, key, optional) =
         match (&source.config_map_key_ref, &source.secret_key_ref) {

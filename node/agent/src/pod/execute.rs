@@ -1,15 +1,17 @@
 //! Carrying out what was decided for a pod: each action in a task that reports back.
 
-use crate::agent::Agent;
-use crate::container;
-use crate::devices::claims;
-use crate::downward::Facts;
-use crate::instance::container_id;
-use crate::intercept::ambient;
-use crate::probe::{self, Target};
-use crate::store::PodDirectory;
-use crate::worker::{Mail, Worker};
-use crate::{hosts, intercept, machine, resize, runtime_class, signal, start, volumes};
+use crate::context::downward_api::Facts;
+use crate::context::mailbox::{Mail, Sandboxed};
+use crate::devices::dra;
+use crate::host::checkpoint::PodDirectory;
+use crate::host::container_id::container_id;
+use crate::host::machine;
+use crate::mesh::{ambient, intercept};
+use crate::pod::probe::{self, Target};
+use crate::pod::worker::Worker;
+use crate::pod::{PodManager, container, hosts, resize, signal, start};
+use crate::security::runtime_class;
+use crate::volumes;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use std::path::PathBuf;
@@ -17,22 +19,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use trireme_client::DeleteOptions;
-use trireme_container::{Limits, PodSandbox, SandboxSpec};
+use trireme_container::{Limits, SandboxSpec};
 use trireme_model::kinds;
-use trireme_network::Addresses;
 use trireme_node_lifecycle::{Action, HookKind, ProbeKind, Report, StartFailure, manifest};
 
 /// Pause before a sandbox that could not be taken down is tried again.
 const REMOVE_RETRY: Duration = Duration::from_secs(1);
-
-/// A pod's namespaces as they exist.
-#[derive(Clone, Debug)]
-pub(crate) struct Sandboxed {
-    pub sandbox: Arc<PodSandbox>,
-    /// None under hostNetwork.
-    pub netns: Option<PathBuf>,
-    pub addresses: Addresses,
-}
 
 pub(crate) fn later(at: Timestamp, wait: SignedDuration) -> Timestamp {
     at.checked_add(wait).unwrap_or(Timestamp::MAX)
@@ -40,23 +32,23 @@ pub(crate) fn later(at: Timestamp, wait: SignedDuration) -> Timestamp {
 
 /// What the downward API needs beside the pod.
 pub(crate) fn facts(worker: &Worker) -> Facts {
-    let agent = &worker.agent;
+    let manager = &worker.manager;
     Facts {
-        node_name: agent.config.name.clone(),
-        host_ip: agent.config.internal_ip.to_string(),
-        second_host_ip: agent.addresses().second.map(|ip| ip.to_string()),
+        node_name: manager.context.config.name.clone(),
+        host_ip: manager.context.config.internal_ip.to_string(),
+        second_host_ip: manager.network.addresses().second.map(|ip| ip.to_string()),
         pod_ip: worker.runtime.ip.clone().unwrap_or_default(),
         second_pod_ip: worker.runtime.second_ip.clone(),
-        node_cpu_milli: agent.node_cpu_milli(),
-        node_memory_bytes: agent.node_memory_bytes(),
-        node_storage_bytes: agent.node_storage_bytes(),
+        node_cpu_milli: manager.context.node_cpu_milli(),
+        node_memory_bytes: manager.context.node_memory_bytes(),
+        node_storage_bytes: manager.context.node_storage_bytes(),
     }
 }
 
 /// What a task takes with it.
 #[derive(Clone)]
 pub(crate) struct Context {
-    pub agent: Arc<Agent>,
+    pub manager: Arc<PodManager>,
     /// With what the node has granted to it.
     pub pod: Arc<Pod>,
     pub uid: String,
@@ -69,7 +61,7 @@ pub(crate) struct Context {
 impl Context {
     pub fn of(worker: &Worker) -> Context {
         Context {
-            agent: worker.agent.clone(),
+            manager: worker.manager.clone(),
             pod: worker.given.clone(),
             uid: worker.uid.clone(),
             directory: worker.directory.clone(),
@@ -81,7 +73,7 @@ impl Context {
 
     /// Whether a proxy takes over what enters the pod: its own, or the node's.
     fn is_intercepted(&self) -> bool {
-        intercept::is_intercepted(&self.pod) || self.agent.ambient.has(&self.uid)
+        intercept::is_intercepted(&self.pod) || self.manager.ambient.has(&self.uid)
     }
 
     pub async fn report(&self, report: Report) {
@@ -96,7 +88,7 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
     match action {
         Action::AllocateDevices => {
             worker.tasks.spawn(async move {
-                let devices = &context.agent.devices;
+                let devices = &context.manager.device_manager.devices;
                 match devices.allocate(&context.pod, &context.directory).await {
                     Ok(health) => {
                         context.report(Report::DevicesGiven(health.clone())).await;
@@ -111,7 +103,7 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
             });
         }
         Action::ReturnDevices => {
-            let devices = &context.agent.devices;
+            let devices = &context.manager.device_manager.devices;
             devices.give_back(&context.uid, &context.directory);
         }
         Action::PrepareVolumes => {
@@ -122,7 +114,7 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
         Action::RemoveVolumes => {
             worker.tasks.spawn(async move {
                 let pod = Some(&*context.pod);
-                volumes::clear(&context.agent, pod, &context.directory).await;
+                volumes::clear(&context.manager.volumes, pod, &context.directory).await;
                 context.report(Report::VolumesRemoved).await;
             });
         }
@@ -145,7 +137,7 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
                 for removal in removals {
                     let _ = removal.await;
                 }
-                while let Err(error) = remove_sandbox(&context.agent, &context.uid).await {
+                while let Err(error) = remove_sandbox(&context.manager, &context.uid).await {
                     tracing::warn!(
                         uid = context.uid,
                         error,
@@ -183,7 +175,12 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
             };
             worker.directory.prune(&container, attempt);
             worker.tasks.spawn(async move {
-                let held = ambient::holds(&context.agent, &context.pod, &context.uid, attempt);
+                let held = ambient::holds(
+                    &context.manager.ambient,
+                    &context.pod,
+                    &context.uid,
+                    attempt,
+                );
                 match held.await.map_err(StartFailure::Create) {
                     Ok(()) => start::start(&context, &spec, attempt).await,
                     Err(failure) => {
@@ -211,7 +208,7 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
             worker.tasks.spawn(async move {
                 let id = container_id(&context.uid, &container, attempt);
                 let target = Target {
-                    runtime: &context.agent.runtime,
+                    runtime: &context.manager.runtime,
                     id: &id,
                     ip: &context.facts.pod_ip,
                     container: &spec,
@@ -253,7 +250,7 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
                 let Some(chosen) = chosen else { return };
                 let id = container_id(&context.uid, &container, attempt);
                 let target = Target {
-                    runtime: &context.agent.runtime,
+                    runtime: &context.manager.runtime,
                     id: &id,
                     ip: &context.facts.pod_ip,
                     container: &spec,
@@ -299,36 +296,42 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
 }
 
 async fn prepare_volumes(context: &Context) -> Report {
-    if let Err(cause) = claims::prepare(&context.agent, &context.pod, &context.directory).await {
+    if let Err(cause) = dra::prepare(&context.manager.dra, &context.pod, &context.directory).await {
         return Report::ClaimsFailed(cause);
     }
     let sources = volumes::payload::Sources {
         pod: &context.pod,
-        references: &context.agent.references,
-        tokens: &context.agent.tokens,
+        references: &context.manager.references,
+        tokens: &context.manager.tokens,
         facts: &context.facts,
     };
-    if let Err(problems) = volumes::prepare(&context.agent, &context.directory, &sources).await {
+    if let Err(problems) =
+        volumes::prepare(&context.manager.volumes, &context.directory, &sources).await
+    {
         return Report::VolumesFailed(problems);
     }
-    volumes::csi::growth::watch(&context.agent, &context.pod);
+    volumes::csi::expand::watch(&context.manager.volumes, &context.pod);
     Report::VolumesReady
 }
 
 async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
-    let (agent, pod) = (&context.agent, &context.pod);
+    let (manager, pod) = (&context.manager, &context.pod);
     let spec = pod.spec.clone().unwrap_or_default();
     if let Some(class) = spec.runtime_class_name.as_deref() {
-        runtime_class::check(agent, class).await?;
+        runtime_class::check(&manager.context.client, class).await?;
     }
     let host_network = spec.host_network == Some(true);
-    let (hostname, _) = hosts::names(pod, &agent.config.name, &agent.config.cluster_domain);
+    let (hostname, _) = hosts::names(
+        pod,
+        &manager.context.config.name,
+        &manager.context.config.cluster_domain,
+    );
     let sysctls = spec
         .security_context
         .iter()
         .flat_map(|c| c.sysctls.iter().flatten());
     let first_user = match spec.host_users {
-        Some(false) => Some(agent.users.take(&context.uid, &context.directory)?),
+        Some(false) => Some(manager.users.take(&context.uid, &context.directory)?),
         _ => None,
     };
     let order = SandboxSpec {
@@ -336,7 +339,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
         hostname,
         qos: container::qos_of(pod),
         limits: Limits {
-            pids: machine::pids_of_a_pod(agent.config.pod_max_pids),
+            pids: machine::pids_of_a_pod(manager.context.config.pod_max_pids),
             ..container::pod_limits(pod)
         },
         host_network,
@@ -351,12 +354,15 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
     };
     let network = async |lent: Option<PathBuf>| {
         if host_network {
-            return Ok((None, agent.addresses()));
+            return Ok((None, manager.network.addresses()));
         }
         let interception = intercept::of(pod).map_err(|error| error.to_string())?;
-        let addresses = agent.allocate(&context.uid).await?;
-        let known = agent.policies.know(&context.uid, Some((&**pod, addresses)));
-        let (network, uid) = (agent.network.clone(), context.uid.clone());
+        let addresses = manager.network.allocate(&context.uid).await?;
+        let known = manager
+            .network
+            .policies
+            .know(&context.uid, Some((&**pod, addresses)));
+        let (network, uid) = (manager.network.pod_network.clone(), context.uid.clone());
         let made = tokio::task::spawn_blocking(move || {
             let namespace = network.setup_in(&uid, addresses, lent.as_deref())?;
             // Before any container starts: no connection of the pod escapes its proxy.
@@ -371,7 +377,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
                 // Likewise: it never speaks with whom it may not.
                 if !manifest::is_static(pod) {
                     // But for those that have to run while no server says what policies there are.
-                    agent.policies.in_force(known).await?;
+                    manager.network.policies.in_force(known).await?;
                 }
                 Ok((Some(path), addresses))
             }
@@ -380,7 +386,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
         }
     };
     let sandbox = async {
-        let made = agent.runtime.create_sandbox(&order).await;
+        let made = manager.runtime.create_sandbox(&order).await;
         made.map_err(|error| error.to_string())
     };
     let (network, sandbox) = if first_user.is_some() {
@@ -392,7 +398,8 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
     };
     let (netns, addresses) = network?;
     let sandbox = sandbox?;
-    hosts::write(agent, pod, &addresses, &context.directory).map_err(|error| error.to_string())?;
+    hosts::write(&manager.context.config, pod, &addresses, &context.directory)
+        .map_err(|error| error.to_string())?;
     Ok(Sandboxed {
         sandbox: Arc::new(sandbox),
         netns,
@@ -401,23 +408,23 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
 }
 
 /// Takes down a pod's namespaces and network; its containers are gone.
-pub(crate) async fn remove_sandbox(agent: &Agent, uid: &str) -> Result<(), String> {
-    agent
+pub(crate) async fn remove_sandbox(manager: &PodManager, uid: &str) -> Result<(), String> {
+    manager
         .runtime
         .remove_sandbox(uid)
         .await
         .map_err(|error| error.to_string())?;
-    let (network, owner) = (agent.network.clone(), uid.to_owned());
+    let (network, owner) = (manager.network.pod_network.clone(), uid.to_owned());
     match tokio::task::spawn_blocking(move || network.teardown(&owner)).await {
         Ok(result) => result.map_err(|error| error.to_string())?,
         Err(error) => return Err(error.to_string()),
     }
-    agent.release(uid);
+    manager.network.release(uid);
     Ok(())
 }
 
 /// Deletes the pod's object: none if finalizers keep it, so that its end is still to come.
-pub(crate) async fn delete_object(agent: &Agent, pod: &Pod) -> Option<Report> {
+pub(crate) async fn delete_object(manager: &PodManager, pod: &Pod) -> Option<Report> {
     let options = DeleteOptions {
         grace_period_seconds: Some(0),
         uid: pod.metadata.uid.clone().unwrap_or_default(),
@@ -425,7 +432,8 @@ pub(crate) async fn delete_object(agent: &Agent, pod: &Pod) -> Option<Report> {
     };
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
     let name = pod.metadata.name.clone().unwrap_or_default();
-    match agent
+    match manager
+        .context
         .client
         .delete(kinds::POD, &namespace, &name, &options)
         .await

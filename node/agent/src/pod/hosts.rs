@@ -1,7 +1,7 @@
 //! The files of `/etc` that the node writes for a pod: hosts, hostname, resolv.conf.
 
-use crate::agent::Agent;
-use crate::store::PodDirectory;
+use crate::config::AgentConfig;
+use crate::host::checkpoint::PodDirectory;
 use k8s_openapi::api::core::v1::{HostAlias, Pod, PodDNSConfig};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -119,13 +119,13 @@ fn show(path: &Path, text: &[u8]) -> io::Result<()> {
 
 /// Writes the three files.
 pub(crate) fn write(
-    agent: &Agent,
+    config: &AgentConfig,
     pod: &Pod,
     addresses: &Addresses,
     directory: &PodDirectory,
 ) -> io::Result<()> {
     let spec = pod.spec.clone().unwrap_or_default();
-    let (name, full) = names(pod, &agent.config.name, &agent.config.cluster_domain);
+    let (name, full) = names(pod, &config.name, &config.cluster_domain);
     let host_network = spec.host_network == Some(true);
     let host_file = host_network.then(|| std::fs::read_to_string("/etc/hosts").unwrap_or_default());
     let aliases = spec.host_aliases.unwrap_or_default();
@@ -134,9 +134,9 @@ pub(crate) fn write(
     show(&etc.join("hosts"), text.as_bytes())?;
     show(&etc.join("hostname"), format!("{name}\n").as_bytes())?;
     let resolv = ResolvConf {
-        cluster_domain: agent.config.cluster_domain.clone(),
-        server: agent.config.cluster_dns,
-        node: std::fs::read_to_string(&agent.config.resolv_conf).unwrap_or_default(),
+        cluster_domain: config.cluster_domain.clone(),
+        server: config.cluster_dns,
+        node: std::fs::read_to_string(&config.resolv_conf).unwrap_or_default(),
     };
     let policy =
         DnsPolicy::parse(spec.dns_policy.as_deref().unwrap_or_default()).unwrap_or_default();

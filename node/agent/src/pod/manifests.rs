@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use trireme_node_lifecycle::{EventType, manifest};
 
-use crate::agent::Agent;
+use crate::context::NodeContext;
 
 /// The directory is looked at this often: a look is a list of a few names.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -35,11 +35,14 @@ pub(crate) enum Found {
 }
 
 /// Follows the directory in a task of its own, until `shutdown`.
-pub(crate) fn follow(agent: Arc<Agent>, shutdown: CancellationToken) -> mpsc::Receiver<Found> {
+pub(crate) fn follow(
+    context: Arc<NodeContext>,
+    shutdown: CancellationToken,
+) -> mpsc::Receiver<Found> {
     let (sender, receiver) = mpsc::channel(FOUND_MAX);
     let watcher = Watcher {
-        directory: agent.config.manifests.clone(),
-        agent,
+        directory: context.config.manifests.clone(),
+        context,
         files: BTreeMap::new(),
         sender,
         problem: String::new(),
@@ -76,7 +79,7 @@ struct File {
 }
 
 struct Watcher {
-    agent: Arc<Agent>,
+    context: Arc<NodeContext>,
     directory: PathBuf,
     files: BTreeMap<PathBuf, File>,
     sender: mpsc::Sender<Found>,
@@ -144,7 +147,7 @@ impl Watcher {
         let shown = path.to_string_lossy();
         let now = trireme_client::now();
         let found = read(path)
-            .and_then(|bytes| manifest::read(&bytes, &shown, &self.agent.config.name, now))
+            .and_then(|bytes| manifest::read(&bytes, &shown, &self.context.config.name, now))
             .and_then(|found| match self.holder(path, &found.pod) {
                 Some(other) => Err(format!("its pod is that of {}", other.display())),
                 None => Ok(found),
@@ -157,8 +160,8 @@ impl Watcher {
             Err(why) => {
                 if file.told != why {
                     tracing::warn!(path = %shown, why, "a static pod's manifest is not taken");
-                    let (node, message) = (&self.agent.config.name, format!("{shown}: {why}"));
-                    let events = &self.agent.events;
+                    let (node, message) = (&self.context.config.name, format!("{shown}: {why}"));
+                    let events = &self.context.events;
                     events.node(node, EventType::Warning, "InvalidManifest", message);
                     file.told = why;
                 }

@@ -10,16 +10,9 @@ use trireme_client::{Client, DeleteOptions, PatchType};
 use trireme_model::typed::Written;
 use trireme_model::{kinds, meta, mirror};
 
-use crate::agent::Agent;
-use crate::status::{RETRY_FIRST, RETRY_MAX, difference, revision};
-
-/// What was heard of a mirror.
-#[derive(Clone)]
-pub(crate) enum Seen {
-    There(Arc<Value>),
-    /// The one with this uid is gone.
-    Gone(String),
-}
+use crate::context::NodeContext;
+use crate::context::mailbox::Seen;
+use crate::pod::status::{RETRY_FIRST, RETRY_MAX, difference, revision};
 
 /// Keeps one pod's mirror as long as it lives.
 pub(crate) struct Mirror {
@@ -35,7 +28,7 @@ impl Drop for Mirror {
 }
 
 impl Mirror {
-    pub fn start(agent: Arc<Agent>, pod: &Pod) -> Mirror {
+    pub fn start(context: Arc<NodeContext>, pod: &Pod) -> Mirror {
         let (wanted, statuses) = watch::channel(None);
         let (seen, sights) = watch::channel(None);
         let pod = pod.write().unwrap_or_else(|error| {
@@ -44,7 +37,7 @@ impl Mirror {
             Value::Null
         });
         let keeper = Keeper {
-            agent,
+            context,
             pod,
             known: None,
         };
@@ -71,7 +64,7 @@ impl Mirror {
 }
 
 struct Keeper {
-    agent: Arc<Agent>,
+    context: Arc<NodeContext>,
     /// As its file has it.
     pod: Value,
     /// The mirror as far as is known.
@@ -143,7 +136,7 @@ impl Keeper {
         let known = match self.known.take() {
             Some(known) if self.is_right(&known) => known,
             Some(other) => {
-                remove(&self.agent.client, &other).await?;
+                remove(&self.context.client, &other).await?;
                 self.make().await?
             }
             None => self.make().await?,
@@ -155,7 +148,7 @@ impl Keeper {
         };
         let patch = json!({"metadata": {"uid": meta::uid(&known)}, "status": changes});
         let (namespace, name) = (meta::namespace(&known), meta::name(&known));
-        let client = &self.agent.client;
+        let client = &self.context.client;
         let kind = PatchType::StrategicMerge;
         let patched = client.patch(kinds::POD, namespace, name, "status", kind, &patch);
         match patched.await {
@@ -169,7 +162,7 @@ impl Keeper {
     }
 
     async fn make(&mut self) -> Result<Arc<Value>, String> {
-        let node = self.agent.node.borrow().clone();
+        let node = self.context.node.borrow().clone();
         let uid = node.and_then(|node| node.metadata.uid.clone());
         let uid = uid.ok_or("the node itself is not known yet")?;
         let mut object = self.pod.clone();
@@ -180,11 +173,11 @@ impl Keeper {
         let hash = meta::annotation(&object, mirror::HASH).unwrap_or_default();
         let hash = hash.to_owned();
         meta::set_annotation(&mut object, mirror::MIRROR, &hash);
-        let owner = json!({"apiVersion": "v1", "kind": "Node", "name": self.agent.config.name,
+        let owner = json!({"apiVersion": "v1", "kind": "Node", "name": self.context.config.name,
             "uid": uid, "controller": true});
         meta::set_owner_references(&mut object, vec![owner]);
         let (namespace, name) = (meta::namespace(&self.pod), meta::name(&self.pod));
-        let client = &self.agent.client;
+        let client = &self.context.client;
         match client.create(kinds::POD, namespace, &object).await {
             Ok(made) => return Ok(Arc::new(made)),
             Err(error) if error.is_already_exists() => {}
@@ -218,9 +211,9 @@ async fn remove(client: &Client, object: &Value) -> Result<(), String> {
 }
 
 /// Removes the mirror of a pod that runs no more, as soon as a server answers.
-pub(crate) async fn forget(agent: Arc<Agent>, object: Arc<Value>) {
+pub(crate) async fn forget(context: Arc<NodeContext>, object: Arc<Value>) {
     let mut pause: Duration = RETRY_FIRST;
-    while let Err(why) = remove(&agent.client, &object).await {
+    while let Err(why) = remove(&context.client, &object).await {
         tracing::debug!(
             pod = meta::name(&object),
             why,

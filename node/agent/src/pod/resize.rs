@@ -9,12 +9,12 @@ use trireme_container::{Cgroup, ContainerError, Limits};
 use trireme_node_lifecycle::Report;
 use trireme_node_lifecycle::resize::{self, Allocation, Resized};
 
-use crate::agent::Agent;
-use crate::container::{limits_in, pod_limits};
-use crate::execute::Context;
-use crate::instance::container_id;
-use crate::pods::{PodHandle, is_terminal};
-use crate::worker::Mail;
+use crate::context::mailbox::Mail;
+use crate::context::pod_index::{PodHandle, is_terminal};
+use crate::host::container_id::container_id;
+use crate::pod::PodManager;
+use crate::pod::container::{limits_in, pod_limits};
+use crate::pod::execute::Context;
 
 /// Wishes that wait are looked at again after this long though nothing seems to have made room: the kubelet's number.
 const AGAIN: Duration = Duration::from_secs(180);
@@ -22,12 +22,12 @@ const AGAIN: Duration = Duration::from_secs(180);
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Grants what there is room for, until `shutdown`.
-pub(crate) async fn watch(agent: Arc<Agent>, shutdown: CancellationToken) {
-    let mut node = agent.node.clone();
+pub(crate) async fn watch(manager: Arc<PodManager>, shutdown: CancellationToken) {
+    let mut node = manager.context.node.clone();
     loop {
-        grant(&agent).await;
+        grant(&manager).await;
         tokio::select! {
-            () = agent.room_changed.notified() => {}
+            () = manager.room_changed.notified() => {}
             Ok(()) = node.changed() => {}
             () = tokio::time::sleep(AGAIN) => {}
             () = shutdown.cancelled() => return,
@@ -35,14 +35,14 @@ pub(crate) async fn watch(agent: Arc<Agent>, shutdown: CancellationToken) {
     }
 }
 
-async fn grant(agent: &Agent) {
-    let Some(node) = agent.node.borrow().clone() else {
+async fn grant(manager: &PodManager) {
+    let Some(node) = manager.context.node.borrow().clone() else {
         return;
     };
     // Nobody else gets the same room meanwhile.
-    let _room = agent.room.lock().await;
+    let _room = manager.room.lock().await;
     let mut waiting: Vec<(resize::Turn, PodHandle)> = Vec::new();
-    for handle in agent.pods.all() {
+    for handle in manager.pods.all() {
         let seen = handle.seen.borrow().clone();
         if !is_terminal(Some(&seen.status)) && resize::wish(&seen.pod, &seen.runtime).is_some() {
             let turn = resize::turn(&seen.pod, &seen.given, &seen.runtime);
@@ -56,7 +56,7 @@ async fn grant(agent: &Agent) {
             continue;
         };
         let uid = &seen.pod.metadata.uid;
-        let others = agent.pods.admitted().into_iter();
+        let others = manager.pods.admitted().into_iter();
         let others: Vec<Arc<Pod>> = others
             .filter(|other| other.pod.metadata.uid != *uid)
             .map(|other| other.given)
@@ -112,7 +112,7 @@ fn try_put_into_force(
     last: bool,
     done: &mut Resized,
 ) -> Result<(), String> {
-    let runtime = &context.agent.runtime;
+    let runtime = &context.manager.runtime;
     let text = |error: ContainerError| error.to_string();
     let before = runtime.sandbox_limits(&context.uid).map_err(text)?;
     let (Some(before), Some(sandboxed)) = (before, &context.sandbox) else {

@@ -1,10 +1,9 @@
 //! The containers of a pod that run, and what they use now: for whoever shows it, and for whoever ends pods for it.
 
-use crate::agent::Agent;
-use crate::instance::container_id;
-use crate::pods::PodSeen;
+use crate::context::pod_index::PodSeen;
+use crate::host::container_id::container_id;
 use jiff::Timestamp;
-use trireme_container::{Cgroup, ContainerState, Stats};
+use trireme_container::{Cgroup, ContainerState, Runtime, Stats};
 use trireme_node_lifecycle::Instance;
 
 /// A container that runs.
@@ -23,7 +22,7 @@ pub(crate) struct Running {
 }
 
 /// Those of a pod; what ends this moment is left out.
-pub(crate) fn running(agent: &Agent, seen: &PodSeen) -> Vec<Running> {
+pub(crate) fn running(runtime: &Runtime, seen: &PodSeen) -> Vec<Running> {
     let uid = seen.pod.metadata.uid.as_deref().unwrap_or_default();
     let records = seen.runtime.containers.iter();
     let found = records.filter_map(|(name, record)| {
@@ -36,7 +35,7 @@ pub(crate) fn running(agent: &Agent, seen: &PodSeen) -> Vec<Running> {
             return None;
         };
         let id = container_id(uid, name, *attempt);
-        let status = agent.runtime.status(&id).ok().flatten()?;
+        let status = runtime.status(&id).ok().flatten()?;
         let ContainerState::Running { pid, .. } = status.state else {
             return None;
         };

@@ -1,7 +1,7 @@
 //! Asking containers to end.
 
-use crate::execute::Context;
-use crate::instance::container_id;
+use crate::host::container_id::container_id;
+use crate::pod::execute::Context;
 use k8s_openapi::api::core::v1::Container;
 use trireme_container::ContainerError;
 
@@ -38,7 +38,7 @@ pub(crate) async fn send(
     attempt: u32,
     signal: &str,
 ) {
-    let runtime = &context.agent.runtime;
+    let runtime = &context.manager.runtime;
     let id = container_id(&context.uid, container, attempt);
     if signal == "SIGKILL" {
         match runtime.kill(&id).await {
@@ -54,7 +54,7 @@ pub(crate) async fn send(
         .is_some_and(|lifecycle| lifecycle.stop_signal.is_some());
     let mut name = signal.to_owned();
     if !own && let Some(image) = spec.and_then(|spec| spec.image.clone()) {
-        let store = context.agent.images.store().clone();
+        let store = context.manager.images.store().clone();
         let found = tokio::task::spawn_blocking(move || store.get(&image)).await;
         if let Ok(Ok(Some(image))) = found
             && !image.config.stop_signal.is_empty()

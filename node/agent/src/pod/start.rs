@@ -1,12 +1,14 @@
 //! From a wanted container to a running one, and to its end.
 
-use crate::container;
-use crate::devices::{cdi, claims};
-use crate::environment::Sources;
-use crate::execute::Context;
-use crate::instance::container_id;
-use crate::worker::{Mail, Worker};
-use crate::{images, services, volumes};
+use crate::context::mailbox::Mail;
+use crate::devices::{cdi, dra};
+use crate::host::container_id::container_id;
+use crate::network::services;
+use crate::pod::container;
+use crate::pod::environment::Sources;
+use crate::pod::execute::Context;
+use crate::pod::worker::Worker;
+use crate::{images, volumes};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, LinuxContainerUser};
 use std::path::{Path, PathBuf};
@@ -66,7 +68,7 @@ pub(crate) async fn ensure_image(
 
 /// An image that was seen to.
 async fn stored(context: &Context, name: &str) -> Result<Image, String> {
-    let (store, wanted) = (context.agent.images.store().clone(), name.to_owned());
+    let (store, wanted) = (context.manager.images.store().clone(), name.to_owned());
     tokio::task::spawn_blocking(move || store.get(&wanted))
         .await
         .map_err(|error| error.to_string())?
@@ -77,7 +79,7 @@ async fn stored(context: &Context, name: &str) -> Result<Image, String> {
 async fn ensure(context: &Context, container: &str, image: &str, policy: &str) -> ImageOutcome {
     let secrets = async || {
         let (secrets, missing) =
-            images::pull_secrets(&context.pod, &context.agent.references).await;
+            images::pull_secrets(&context.pod, &context.manager.references).await;
         if !missing.is_empty() {
             let record = EventRecord {
                 event_type: EventType::Warning,
@@ -88,7 +90,7 @@ async fn ensure(context: &Context, container: &str, image: &str, policy: &str) -
                 ),
                 container: None,
             };
-            context.agent.events.pod(&context.pod, record);
+            context.manager.context.events.pod(&context.pod, record);
         }
         secrets
     };
@@ -103,10 +105,10 @@ async fn ensure(context: &Context, container: &str, image: &str, policy: &str) -
     };
     let tell = |message| {
         let record = EventRecord::normal("Pulling", message, Some(container));
-        context.agent.events.pod(&context.pod, record);
+        context.manager.context.events.pod(&context.pod, record);
     };
     context
-        .agent
+        .manager
         .images
         .ensure(image, policy, secrets, pulling, tell)
         .await
@@ -144,7 +146,7 @@ async fn try_start(
     attempt: u32,
     id: &str,
 ) -> Result<Timestamp, StartFailure> {
-    let agent = &context.agent;
+    let manager = &context.manager;
     let create = |text: String| StartFailure::Create(text);
     let Some(sandboxed) = &context.sandbox else {
         return Err(create("the pod's sandbox is not ready".to_owned()));
@@ -152,7 +154,7 @@ async fn try_start(
     let name = spec.image.as_deref().unwrap_or_default();
     let image = stored(context, name).await.map_err(create)?;
     let namespace = context.pod.metadata.namespace.clone().unwrap_or_default();
-    let mut view = agent.services.clone();
+    let mut view = manager.network.services.clone();
     let listed = async { view.wait_for(|view| view.listed()).await.is_ok() };
     // A static pod may have to run before any server answers.
     if !manifest::is_static(&context.pod)
@@ -163,7 +165,7 @@ async fn try_start(
         let message = "services have not yet been read at least once, cannot construct envvars";
         return Err(StartFailure::Config(message.to_owned()));
     }
-    let view = agent.services.borrow().clone();
+    let view = manager.network.services.borrow().clone();
     let links = context
         .pod
         .spec
@@ -171,21 +173,25 @@ async fn try_start(
         .and_then(|s| s.enable_service_links)
         .unwrap_or(true);
     let sources = Sources {
-        references: &agent.references,
+        references: &manager.references,
         facts: &context.facts,
         directory: &context.directory,
         services: services::environment(&view, &namespace, links),
     };
-    let given = agent.devices.prepare(&context.uid, &spec.name).await;
+    let given = manager
+        .device_manager
+        .devices
+        .prepare(&context.uid, &spec.name)
+        .await;
     let mut given = given.map_err(StartFailure::Config)?;
-    let claimed = claims::devices(&context.pod, spec, &context.directory);
+    let claimed = dra::devices(&context.pod, spec, &context.directory);
     given.named.extend(claimed.map_err(StartFailure::Config)?);
-    cdi::resolve(&mut given, &cdi::DIRECTORIES, &agent.config.data).map_err(create)?;
+    cdi::resolve(&mut given, &cdi::DIRECTORIES, &manager.context.config.data).map_err(create)?;
     let log = context.directory.log(&spec.name, attempt);
     let words = context.directory.termination_log(&spec.name, attempt);
     prepare_files(&log, &words).map_err(|error| create(error.to_string()))?;
     let order = container::order(
-        agent,
+        manager,
         &context.pod,
         spec,
         attempt,
@@ -197,19 +203,19 @@ async fn try_start(
         given,
     )
     .await?;
-    let Ok(_permit) = agent.starts.acquire().await else {
+    let Ok(_permit) = manager.starts.acquire().await else {
         return Err(create("the agent is ending".to_owned()));
     };
     let began = std::time::Instant::now();
-    let mut started = agent.runtime.create_and_start(&order).await;
+    let mut started = manager.runtime.create_and_start(&order).await;
     if let Err(ContainerError::Exists { .. }) = started {
         // Half of an earlier try.
-        agent
+        manager
             .runtime
             .delete(id)
             .await
             .map_err(|error| create(error.to_string()))?;
-        started = agent.runtime.create_and_start(&order).await;
+        started = manager.runtime.create_and_start(&order).await;
     }
     tracing::debug!(
         id,
@@ -275,7 +281,7 @@ pub(crate) fn watch(worker: &mut Worker, container: &str, attempt: u32) {
             .then(|| worker.directory.log(container, attempt)),
     };
     let id = container_id(&worker.uid, container, attempt);
-    let (runtime, sender) = (worker.agent.runtime.clone(), worker.sender.clone());
+    let (runtime, sender) = (worker.manager.runtime.clone(), worker.sender.clone());
     let container = container.to_owned();
     worker.tasks.spawn(async move {
         let report = match runtime.wait(&id).await {
@@ -312,7 +318,8 @@ impl LastWords {
         if let Some(log) = &self.log
             && exit.exit_code != 0
         {
-            let tail = crate::server::logs::tail_text(log, LOG_TAIL_MAX_LINES, LOG_TAIL_MAX_BYTES);
+            let tail =
+                crate::host::container_log::tail_text(log, LOG_TAIL_MAX_LINES, LOG_TAIL_MAX_BYTES);
             if !tail.is_empty() {
                 return tail;
             }

@@ -10,11 +10,11 @@ use serde_json::Value;
 use trireme_model::meta;
 use trireme_node_lifecycle::{PodRuntime, manifest};
 
-use crate::execute::later;
-use crate::manifests::Found;
-use crate::mirror::{self, Seen};
-use crate::pods::Dispatcher;
-use crate::worker::Mail;
+use crate::context::mailbox::{Mail, Seen};
+use crate::pod::dispatcher::Dispatcher;
+use crate::pod::execute::later;
+use crate::pod::manifests::Found;
+use crate::pod::mirror_pod;
 
 /// Namespace and name.
 type Name = (String, String);
@@ -39,7 +39,7 @@ fn name_of(pod: &Pod) -> Name {
 impl Dispatcher {
     /// The static pod of that name, with its uid.
     fn find_static(&self, name: &Name) -> Option<String> {
-        let all = self.agent.pods.all().into_iter();
+        let all = self.manager.pods.all().into_iter();
         let mut pods = all.map(|handle| handle.seen.borrow().pod.clone());
         let found = pods.find(|pod| manifest::is_static(pod) && name_of(pod) == *name);
         found.and_then(|pod| pod.metadata.uid.clone())
@@ -55,7 +55,7 @@ impl Dispatcher {
             }
             Found::Listed(held) => {
                 self.statics.is_listed = true;
-                for handle in self.agent.pods.all() {
+                for handle in self.manager.pods.all() {
                     let pod = handle.seen.borrow().pod.clone();
                     let uid = pod.metadata.uid.clone().unwrap_or_default();
                     if manifest::is_static(&pod) && !held.contains(&uid) {
@@ -72,7 +72,7 @@ impl Dispatcher {
         let Some(running) = self.find_static(&name) else {
             return self.start_static(pod).await;
         };
-        let handle = self.agent.pods.get(&running);
+        let handle = self.manager.pods.get(&running);
         let known = handle.map(|handle| handle.seen.borrow().pod.clone());
         let stays = known.filter(|known| {
             known.metadata.uid == pod.metadata.uid && known.metadata.deletion_timestamp.is_none()
@@ -86,7 +86,8 @@ impl Dispatcher {
 
     async fn start_static(&mut self, pod: Pod) {
         let now = trireme_client::now();
-        let mut runtime = PodRuntime::new(&self.agent.config.internal_ip.to_string(), now);
+        let mut runtime =
+            PodRuntime::new(&self.manager.context.config.internal_ip.to_string(), now);
         // Room is no question: the node is there for them first.
         if let Err(outcome) = self.allows(&pod) {
             self.refuse(&pod, &mut runtime, outcome);
@@ -101,7 +102,7 @@ impl Dispatcher {
 
     /// Its file is gone: it ends as if somebody had deleted it.
     async fn end_static(&mut self, uid: &str) {
-        let Some(handle) = self.agent.pods.get(uid) else {
+        let Some(handle) = self.manager.pods.get(uid) else {
             return;
         };
         let mut pod = Pod::clone(&handle.seen.borrow().pod);
@@ -180,10 +181,10 @@ impl Dispatcher {
             }
             // Those that have ended before.
             while self.beside.try_join_next().is_some() {}
-            let (agent, shutdown) = (self.agent.clone(), self.shutdown.clone());
+            let (context, shutdown) = (self.manager.context.clone(), self.shutdown.clone());
             self.beside.spawn(async move {
                 tokio::select! {
-                    () = mirror::forget(agent, object) => {}
+                    () = mirror_pod::forget(context, object) => {}
                     () = shutdown.cancelled() => {}
                 }
             });

@@ -1,15 +1,16 @@
 //! One pod: decides, carries out, reports, keeps its state on disk.
 
-use crate::agent::Agent;
-use crate::execute::{self, Sandboxed};
-use crate::intercept::ambient::Membership;
-use crate::mirror::{Mirror, Seen};
-use crate::pods::{Inventory, PodHandle, PodSeen, is_terminal};
-use crate::references::{self};
-use crate::services::host_port::PodPorts;
-use crate::status::StatusWriter;
-use crate::store::PodDirectory;
-use crate::{start, volumes};
+use crate::context::mailbox::{Mail, Sandboxed};
+use crate::context::object_cache;
+use crate::context::pod_index::{PodHandle, PodSeen, is_terminal};
+use crate::host::checkpoint::PodDirectory;
+use crate::mesh::ambient::{self, Membership, WorkerState};
+use crate::network::services::host_port::PodPorts;
+use crate::pod::dispatcher::Inventory;
+use crate::pod::mirror_pod::Mirror;
+use crate::pod::status::StatusWriter;
+use crate::pod::{PodManager, execute, start};
+use crate::volumes;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use std::collections::BTreeSet;
@@ -30,36 +31,9 @@ const ROUNDS_MAX: u32 = 100;
 /// Pause before volumes whose contents could not be renewed are tried again.
 const REFRESH_RETRY_S: i64 = 10;
 
-/// What a worker is told.
-pub(crate) enum Mail {
-    /// The pod as the API has it now.
-    Pod(Arc<Pod>),
-    /// The API has it no more.
-    Gone,
-    /// A ConfigMap or Secret that it refers to changed.
-    ReferenceChanged,
-    /// Its namespace's label for the mesh changed, or how far the node's proxy serves it.
-    MeshChanged,
-    /// Something that was begun came to this.
-    Report(Box<Report>),
-    /// About the mirror of a static pod.
-    Mirror(Seen),
-    /// Its namespaces are ready.
-    Sandboxed(Box<Sandboxed>),
-    /// The contents of its volumes are up to date, or not.
-    Refreshed(Result<(), Vec<String>>),
-}
-
-impl Mail {
-    /// Boxed, as every worker has room for many.
-    pub fn report(report: Report) -> Mail {
-        Mail::Report(Box::new(report))
-    }
-}
-
 /// Drives one pod.
 pub(crate) struct Worker {
-    pub agent: Arc<Agent>,
+    pub manager: Arc<PodManager>,
     pub pod: Arc<Pod>,
     /// The same with what the node has granted to it.
     pub given: Arc<Pod>,
@@ -90,7 +64,7 @@ pub(crate) struct Worker {
 
 impl Worker {
     pub fn new(
-        agent: Arc<Agent>,
+        manager: Arc<PodManager>,
         pod: Pod,
         mut runtime: PodRuntime,
         shutdown: CancellationToken,
@@ -114,8 +88,8 @@ impl Worker {
             seen: seen_receiver,
         };
         let worker = Worker {
-            directory: PodDirectory::new(&agent.config.data, &uid),
-            agent,
+            directory: PodDirectory::new(&manager.context.config.data, &uid),
+            manager,
             pod,
             given,
             uid,
@@ -144,13 +118,16 @@ impl Worker {
         if let Err(error) = self.directory.save_pod(&self.pod) {
             tracing::error!(uid = self.uid, %error, "a pod could not be recorded");
         }
-        self.agent
+        self.manager
             .references
-            .hold(&self.uid, &references::references(&self.pod));
+            .hold(&self.uid, &object_cache::references(&self.pod));
         if manifest::is_static(&self.pod) {
-            self.mirror = Some(Mirror::start(self.agent.clone(), &self.pod));
+            self.mirror = Some(Mirror::start(self.manager.context.clone(), &self.pod));
         } else {
-            self.status = Some(StatusWriter::start(self.agent.client.clone(), &self.pod));
+            self.status = Some(StatusWriter::start(
+                self.manager.context.client.clone(),
+                &self.pod,
+            ));
         }
         if let Some(inventory) = inventory {
             self.wanted = false;
@@ -240,12 +217,27 @@ impl Worker {
         )
     }
 
+    /// Enrolls the pod in the ambient mesh or removes it, according to its labels and its sandbox.
+    fn follow_mesh(&mut self) {
+        let state = WorkerState {
+            pod: &self.pod,
+            uid: &self.uid,
+            runtime: &self.runtime,
+            sandbox: self.sandbox.as_ref(),
+            directory: &self.directory,
+            sender: &self.sender,
+            membership: &mut self.membership,
+            tasks: &mut self.tasks,
+        };
+        ambient::follow_mesh(&self.manager.ambient, state);
+    }
+
     pub fn tell(&self, record: EventRecord) {
-        self.agent.events.pod(&self.pod, record);
+        self.manager.context.events.pod(&self.pod, record);
     }
 
     fn publish(&self, mut status: PodStatus) {
-        if let Some(condition) = self.agent.ambient.condition(&self.uid) {
+        if let Some(condition) = self.manager.ambient.condition(&self.uid) {
             status.conditions.get_or_insert_default().push(condition);
         }
         let mut newest = self.seen.borrow().status.clone();
@@ -277,7 +269,7 @@ impl Worker {
             changed
         });
         if gives_room {
-            self.agent.room_changed.notify_one();
+            self.manager.room_changed.notify_one();
         }
     }
 
@@ -373,7 +365,7 @@ impl Worker {
             .map_or_else(PodPorts::default, |sandboxed| {
                 PodPorts::of(&self.pod, &sandboxed.addresses)
             });
-        self.agent.host_ports.send_if_modified(|all| {
+        self.manager.network.host_ports.send_if_modified(|all| {
             if rules == PodPorts::default() {
                 return all.remove(&self.uid).is_some();
             }
@@ -386,7 +378,7 @@ impl Worker {
     fn tell_policies(&self) {
         let sandbox = self.sandbox.as_ref();
         let at = sandbox.map(|sandboxed| (self.pod.as_ref(), sandboxed.addresses));
-        self.agent.policies.know(&self.uid, at);
+        self.manager.network.policies.know(&self.uid, at);
     }
 
     fn take_report(&mut self, report: Report) {
@@ -418,8 +410,8 @@ impl Worker {
 
     /// Removes an ended instance from the runtime; its log stays.
     pub fn remove_instance(&mut self, container: &str, attempt: u32) {
-        let id = crate::instance::container_id(&self.uid, container, attempt);
-        let runtime = self.agent.runtime.clone();
+        let id = crate::host::container_id::container_id(&self.uid, container, attempt);
+        let runtime = self.manager.runtime.clone();
         self.removals.retain(|removal| !removal.is_finished());
         self.removals.push(tokio::spawn(async move {
             if let Err(error) = runtime.delete(&id).await {
@@ -444,12 +436,12 @@ impl Worker {
             tracing::error!(uid = self.uid, %error, "a pod could not be recorded");
         }
         if spec_changed {
-            self.agent
+            self.manager
                 .references
-                .hold(&self.uid, &references::references(&self.pod));
+                .hold(&self.uid, &object_cache::references(&self.pod));
         }
         if resize::wish(&self.pod, &self.runtime).is_some() {
-            self.agent.room_changed.notify_one();
+            self.manager.room_changed.notify_one();
         }
         if metadata_changed {
             if self.sandbox.is_some() {
@@ -462,7 +454,7 @@ impl Worker {
     fn renewal(&self) -> Option<Timestamp> {
         match self.runtime.volumes {
             VolumeState::Ready if !self.refreshing && self.refresh_at.is_none() => {
-                self.agent.tokens.next_renewal(&self.uid)
+                self.manager.tokens.next_renewal(&self.uid)
             }
             _ => None,
         }
@@ -491,8 +483,8 @@ impl Worker {
             return;
         }
         self.refreshing = true;
-        let (agent, pod, directory) = (
-            self.agent.clone(),
+        let (manager, pod, directory) = (
+            self.manager.clone(),
             self.given.clone(),
             self.directory.clone(),
         );
@@ -500,8 +492,8 @@ impl Worker {
         self.tasks.spawn(async move {
             let sources = volumes::payload::Sources {
                 pod: &pod,
-                references: &agent.references,
-                tokens: &agent.tokens,
+                references: &manager.references,
+                tokens: &manager.tokens,
                 facts: &facts,
             };
             let result = volumes::refresh(&directory, &sources).await;
@@ -517,10 +509,10 @@ impl Worker {
             return;
         };
         let flushed = writer.flushed();
-        let (agent, pod, sender) = (self.agent.clone(), self.pod.clone(), self.sender.clone());
+        let (manager, pod, sender) = (self.manager.clone(), self.pod.clone(), self.sender.clone());
         self.tasks.spawn(async move {
             flushed.await;
-            if let Some(report) = execute::delete_object(&agent, &pod).await {
+            if let Some(report) = execute::delete_object(&manager, &pod).await {
                 let _ = sender.send(Mail::report(report)).await;
             }
         });
@@ -532,11 +524,11 @@ impl Worker {
         for removal in self.removals.drain(..) {
             let _ = removal.await;
         }
-        self.agent.references.hold(&self.uid, &BTreeSet::new());
-        self.agent.tokens.forget(&self.uid);
-        self.agent.users.release(&self.uid);
-        self.agent.ambient.release(&self.uid);
-        self.agent.policies.know(&self.uid, None);
+        self.manager.references.hold(&self.uid, &BTreeSet::new());
+        self.manager.tokens.forget(&self.uid);
+        self.manager.users.release(&self.uid);
+        self.manager.ambient.release(&self.uid);
+        self.manager.network.policies.know(&self.uid, None);
         let directory = self.directory.clone();
         let removed = tokio::task::spawn_blocking(move || {
             volumes::remove(&directory)?;

@@ -1,6 +1,6 @@
 //! AppArmor on this machine: the profiles that are loaded, and the runtime's own, which is when the first container needs it.
 
-use crate::machine;
+use crate::host::machine;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use std::io;
 use std::path::Path;

@@ -1,9 +1,11 @@
 //! SELinux on this machine: what its policy has for containers, which categories are each pod's, and the labels of what a
 //! container mounts.
 
-use crate::agent::{Agent, lock};
-use crate::store::{self, PodDirectory};
-use crate::{machine, volumes};
+use crate::context::pod_index::PodIndex;
+use crate::host::checkpoint::{self, PodDirectory};
+use crate::host::machine;
+use crate::host::sync::lock;
+use crate::volumes;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use std::collections::BTreeSet;
 use std::io;
@@ -20,7 +22,7 @@ const CHECK: &str = "/sys/fs/selinux/context";
 
 /// The labels of an instance of a container, which its files and volumes then have, too; none on a machine without SELinux.
 pub(crate) async fn prepare(
-    agent: &Agent,
+    pods: &PodIndex,
     pod: &Pod,
     container: &Container,
     attempt: u32,
@@ -42,7 +44,7 @@ pub(crate) async fn prepare(
             return Ok(SeLinux::default());
         }
     };
-    let others = agent.pods.admitted().into_iter();
+    let others = pods.admitted().into_iter();
     let others: Vec<Arc<Pod>> = others.map(|seen| seen.given).collect();
     let shm = (!sandbox.spec.host_ipc).then(|| sandbox.shm.clone());
     let (pod, container, directory) = (pod.clone(), container.clone(), directory.clone());
@@ -134,19 +136,19 @@ fn categories(directory: &PodDirectory, others: &[Arc<Pod>]) -> Result<Categorie
     static CHOOSING: Mutex<()> = Mutex::new(());
     let _alone = lock(&CHOOSING);
     let file = directory.categories();
-    if let Some(own) = store::read_json(&file) {
+    if let Some(own) = checkpoint::read_json(&file) {
         return Ok(own);
     }
     let failed = |error: io::Error| format!("{}: {error}", file.display());
     let named = others.iter().flat_map(|pod| labels::named_categories(pod));
     let mut taken: BTreeSet<Categories> = named.collect();
-    for uid in store::pod_uids(directory.data()).map_err(failed)? {
+    for uid in checkpoint::pod_uids(directory.data()).map_err(failed)? {
         let other = PodDirectory::new(directory.data(), &uid);
-        taken.extend(store::read_json::<Categories>(&other.categories()));
+        taken.extend(checkpoint::read_json::<Categories>(&other.categories()));
     }
     let own = labels::free_categories(directory.uid(), &taken);
     let own = own.ok_or("all levels of SELinux are taken")?;
-    store::write_json(&file, &own).map_err(failed)?;
+    checkpoint::write_json(&file, &own).map_err(failed)?;
     Ok(own)
 }
 
@@ -159,7 +161,7 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let [one, other] = ["one", "other"].map(|uid| PodDirectory::new(data.path(), uid));
         let wanted = labels::free_categories("one", &BTreeSet::new()).unwrap();
-        store::write_json(&other.categories(), &wanted).unwrap();
+        checkpoint::write_json(&other.categories(), &wanted).unwrap();
         let got = categories(&one, &[]).unwrap();
         assert_ne!(got, wanted);
         other.remove().unwrap();

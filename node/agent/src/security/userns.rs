@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard};
 use trireme_node_lifecycle::users::Ranges;
 
 use crate::config::AgentConfig;
-use crate::store::{self, PodDirectory, Record};
+use crate::host::checkpoint::{self, PodDirectory, Record};
 
 pub(crate) struct PodUsers {
     ranges: Result<Ranges, String>,
@@ -24,7 +24,7 @@ impl PodUsers {
         }
         let held = records.iter().filter_map(|(uid, _)| {
             let file = PodDirectory::new(&config.data, uid).users();
-            Some((uid.clone(), store::read_json(&file)?))
+            Some((uid.clone(), checkpoint::read_json(&file)?))
         });
         PodUsers {
             ranges,
@@ -50,7 +50,7 @@ impl PodUsers {
         let first = ranges
             .free(&taken)
             .ok_or("all users that the host has for pods are taken")?;
-        store::write_json(&directory.users(), &first).map_err(|error| error.to_string())?;
+        checkpoint::write_json(&directory.users(), &first).map_err(|error| error.to_string())?;
         held.insert(uid.to_owned(), first);
         Ok(first)
     }

@@ -3,7 +3,7 @@
 //! A container gets a node of its own for the device, and its cgroup lets it in.
 
 use super::claim;
-use crate::store::PodDirectory;
+use crate::host::checkpoint::PodDirectory;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use std::io;
 use std::os::unix::fs::FileTypeExt;
@@ -135,7 +135,7 @@ mod tests {
             takes_labels: false,
         };
         let record = pod.claims().join("disk.json");
-        crate::store::write_json(&record, &found).unwrap();
+        crate::host::checkpoint::write_json(&record, &found).unwrap();
         let device = Device {
             host_path: root.path().join(PLACE).join("publish/pv/u"),
             container_path: "/data".into(),
@@ -143,7 +143,7 @@ mod tests {
         };
         assert_eq!(devices(&container, &pod), Ok(vec![device]));
         found.block = false;
-        crate::store::write_json(&record, &found).unwrap();
+        crate::host::checkpoint::write_json(&record, &found).unwrap();
         let error = devices(&container, &pod).unwrap_err();
         assert_eq!(error, mistaken("disk", false));
         assert!(require(Path::new("/dev/null")).is_err());

@@ -2,12 +2,12 @@
 //! is to go takes nothing away from a pod that has it.
 
 use super::block;
+use super::local_path::{self, Records};
 use super::ownership::Group;
-use super::provisioned::{self, Records};
 use super::remote::{self, Entry, Remote};
 use super::{blocking, check_host_path, here};
-use crate::agent::Agent;
-use crate::store::{self, PodDirectory};
+use crate::host::checkpoint::{self, PodDirectory};
+use crate::volumes::VolumeManager;
 use k8s_openapi::api::core::v1::{
     HostPathVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod, Volume,
 };
@@ -43,7 +43,7 @@ pub(crate) fn is_claim(volume: &Volume) -> bool {
 
 /// What was found when the pod was set up.
 pub(crate) fn found(directory: &PodDirectory, volume: &str) -> Option<Found> {
-    store::read_json(&record(directory, volume))
+    checkpoint::read_json(&record(directory, volume))
 }
 
 /// Every place that claims of a pod lead to.
@@ -51,14 +51,14 @@ pub(super) fn places(directory: &PodDirectory) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory.claims()).into_iter().flatten();
     let records = entries.flatten().map(|entry| entry.path());
     records
-        .filter_map(|path| store::read_json::<Found>(&path))
+        .filter_map(|path| checkpoint::read_json::<Found>(&path))
         .map(|found| found.path)
         .collect()
 }
 
 /// Finds a claim's volume, and makes its directory or mounts it where this node is the one to do that.
 pub(super) async fn prepare(
-    agent: &Agent,
+    manager: &VolumeManager,
     directory: &PodDirectory,
     pod: &Pod,
     volume: &Volume,
@@ -68,7 +68,7 @@ pub(super) async fn prepare(
         return match Entry::read(directory, &volume.name) {
             Some(entry) => {
                 let remote = entry.record.remote;
-                let mounted = remote::mount(agent, directory, pod, &volume.name, remote).await;
+                let mounted = remote::mount(manager, directory, pod, &volume.name, remote).await;
                 mounted.map(drop)
             }
             None => blocking(move || Source::Local(found.path).set_up()).await,
@@ -78,13 +78,13 @@ pub(super) async fn prepare(
     let name = claim_of(pod.metadata.name.as_deref().unwrap_or_default(), volume);
     let name = name.unwrap_or_default();
     let kind = kinds::PERSISTENT_VOLUME_CLAIM;
-    let claim = agent.client.get(kind, namespace, &name).await;
+    let claim = manager.context.client.get(kind, namespace, &name).await;
     let claim = claim
         .map_err(|error| format!("failed to fetch PVC {namespace}/{name} from API server: {error}"))
         .and_then(|claim| PersistentVolumeClaim::read(claim).map_err(|error| error.to_string()))?;
     let bound = bound_volume(pod, volume, &claim)?;
     let kind = kinds::PERSISTENT_VOLUME;
-    let persistent = agent.client.get(kind, "", bound).await;
+    let persistent = manager.context.client.get(kind, "", bound).await;
     let persistent = persistent
         .map_err(|error| format!("failed to fetch PV {bound:?} from API server: {error}"))
         .and_then(|volume| PersistentVolume::read(volume).map_err(|error| error.to_string()))?;
@@ -94,12 +94,12 @@ pub(super) async fn prepare(
     let own = volume.persistent_volume_claim.as_ref();
     let read_only = own.is_some_and(|own| own.read_only == Some(true));
     let path = match Remote::of_claim(&persistent, read_only) {
-        Some(remote) => remote::mount(agent, directory, pod, &volume.name, remote).await?,
+        Some(remote) => remote::mount(manager, directory, pod, &volume.name, remote).await?,
         None => {
-            let source = source(&persistent, directory, &agent.config.name)?;
+            let source = source(&persistent, directory, &manager.context.config.name)?;
             let path = source.path().to_owned();
             if let Source::Own(_) = source {
-                provision(agent, pod, &claim, &persistent, &path).await?;
+                provision(manager, pod, &claim, &persistent, &path).await?;
             }
             // What lies on a hostPath is the host's, and a device has no files.
             let has_files = !matches!(source, Source::Host(..) | Source::Device(..));
@@ -134,17 +134,17 @@ pub(super) async fn prepare(
 /// Creates the directory of a new `local-path` volume. If the directory of an older one is missing, records an event on
 /// the claim and fails.
 async fn provision(
-    agent: &Agent,
+    manager: &VolumeManager,
     pod: &Pod,
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
     path: &Path,
 ) -> Result<(), String> {
-    let records = Records::of(&agent.config.data);
+    let records = Records::of(&manager.context.config.data);
     let (pod, volume, path) = (pod.clone(), volume.clone(), path.to_owned());
     let ensured = tokio::task::spawn_blocking(move || records.ensure(&volume, &pod, &path)).await;
     let ensured = ensured.map_err(|error| error.to_string())?;
-    if let Err(error @ provisioned::Error::Missing { .. }) = &ensured {
+    if let Err(error @ local_path::Error::Missing { .. }) = &ensured {
         let metadata = &claim.metadata;
         let claim = serde_json::json!({"metadata": {
             "namespace": metadata.namespace,
@@ -153,7 +153,7 @@ async fn provision(
             "resourceVersion": metadata.resource_version,
         }});
         let event = EventRecord::warning("VolumeDirectoryMissing", error.to_string(), None);
-        agent.events.claim(&claim, event);
+        manager.context.events.claim(&claim, event);
     }
     ensured.map_err(|error| error.to_string())
 }
@@ -185,7 +185,7 @@ fn bound_volume<'a>(
 
 #[derive(Debug)]
 enum Source {
-    /// A directory that this node creates: see [`provisioned`].
+    /// A directory that this node creates: see [`local_path`].
     Own(PathBuf),
     /// One that is there already.
     Local(PathBuf),

@@ -1,7 +1,7 @@
 //! Volumes that are images. The name is looked up once for a pod: all its containers see the same files, however often they
 //! are started. Each of them mounts the layers itself.
 
-use crate::store::{self, PodDirectory};
+use crate::host::checkpoint::{self, PodDirectory};
 use k8s_openapi::api::core::v1::{ImageVolumeSource, Pod};
 use std::path::PathBuf;
 
@@ -16,7 +16,7 @@ pub(crate) fn all(pod: &Pod) -> impl Iterator<Item = (&str, &ImageVolumeSource)>
 
 /// What the volume is made of, once that is settled.
 pub(crate) fn layers(directory: &PodDirectory, volume: &str) -> Option<Vec<PathBuf>> {
-    store::read_json(&record(directory, volume))
+    checkpoint::read_json(&record(directory, volume))
 }
 
 /// Settles it, unless another container has meanwhile.
@@ -27,6 +27,6 @@ pub(crate) fn settle(
 ) -> std::io::Result<()> {
     match layers(directory, volume) {
         Some(_) => Ok(()),
-        None => store::write_json(&record(directory, volume), &found),
+        None => checkpoint::write_json(&record(directory, volume), &found),
     }
 }

@@ -2,7 +2,7 @@
 
 use super::ownership::each_file;
 use super::{claim, host_path, is_read_only};
-use crate::store::PodDirectory;
+use crate::host::checkpoint::PodDirectory;
 use k8s_openapi::api::core::v1::Volume;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;

@@ -11,7 +11,7 @@
 //! A node that has lost its data directory, has left and rejoined, or was upgraded from a release without records
 //! starts with none, and therefore treats all of its volumes as preexisting.
 
-use crate::store;
+use crate::host::checkpoint;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use std::collections::BTreeSet;
 use std::fs::{File, Permissions};
@@ -48,7 +48,7 @@ impl Records {
 
     /// Stores the node's first complete list of volumes; later lists are ignored.
     pub fn record_first_list(&self, volumes: &BTreeSet<String>) -> io::Result<()> {
-        if store::read_json::<BTreeSet<String>>(&self.preexisting()).is_some() {
+        if checkpoint::read_json::<BTreeSet<String>>(&self.preexisting()).is_some() {
             return Ok(());
         }
         std::fs::create_dir_all(&self.0)?;
@@ -94,7 +94,7 @@ impl Records {
         if name.strip_prefix("pvc-") != claim.and_then(|claim| claim.uid.as_deref()) {
             return false;
         }
-        let preexisting = store::read_json::<BTreeSet<String>>(&self.preexisting());
+        let preexisting = checkpoint::read_json::<BTreeSet<String>>(&self.preexisting());
         preexisting.is_some_and(|all| !all.contains(name)) || is_first_consumer(volume, pod)
     }
 }

@@ -6,17 +6,18 @@ pub(crate) mod claim;
 pub(crate) mod csi;
 pub(crate) mod image;
 pub(crate) mod label;
+mod local_path;
 mod nfs;
 mod ownership;
 pub(crate) mod payload;
-mod provisioned;
 pub(crate) mod reclaim;
 pub(crate) mod remote;
 
-use crate::agent::Agent;
-use crate::devices::claims;
-use crate::kubelet;
-use crate::store::PodDirectory;
+use crate::context::NodeContext;
+use crate::context::pod_index::PodIndex;
+use crate::devices::dra::{self, DraManager};
+use crate::host::checkpoint::PodDirectory;
+use crate::host::kubelet_dir;
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod, Volume};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -25,6 +26,7 @@ use remote::Remote;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use trireme_model::quantity::Quantity;
 use trireme_node_lifecycle::EventRecord;
@@ -32,6 +34,16 @@ use trireme_node_lifecycle::EventRecord;
 /// Pauses before volumes that could not be removed are tried again; they double. Drivers come back after a while.
 const REMOVE_RETRY_FIRST: Duration = Duration::from_secs(1);
 const REMOVE_RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// Mounts and unmounts the volumes of this node's pods.
+pub(crate) struct VolumeManager {
+    pub context: Arc<NodeContext>,
+    pub pods: Arc<PodIndex>,
+    /// The registered CSI drivers.
+    pub drivers: csi::Drivers,
+    /// A pod's ResourceClaims are unprepared together with its volumes.
+    pub dra: Arc<DraManager>,
+}
 
 /// Where the volume is on this node, but for those that a pod has by a claim: see [`claim::found`].
 pub(crate) fn host_path(directory: &PodDirectory, volume: &Volume) -> PathBuf {
@@ -60,7 +72,7 @@ pub(crate) fn host_path(directory: &PodDirectory, volume: &Volume) -> PathBuf {
 
 /// A hostPath with the place that it has on this node.
 fn here(directory: &PodDirectory, source: &HostPathVolumeSource) -> HostPathVolumeSource {
-    let path = kubelet::host_path(directory.data(), &source.path);
+    let path = kubelet_dir::host_path(directory.data(), &source.path);
     HostPathVolumeSource {
         path: path.display().to_string(),
         type_: source.type_.clone(),
@@ -86,12 +98,12 @@ fn fs_group(pod: &Pod) -> Option<u32> {
 
 /// Sets up every volume of the pod; otherwise one sentence for each that could not be.
 pub(crate) async fn prepare(
-    agent: &Agent,
+    manager: &VolumeManager,
     directory: &PodDirectory,
     sources: &Sources<'_>,
 ) -> Result<(), Vec<String>> {
     // At once: one may have to wait for others to attach it.
-    let all = volumes(sources.pod).map(|volume| set_up(agent, directory, sources, volume));
+    let all = volumes(sources.pod).map(|volume| set_up(manager, directory, sources, volume));
     let all = join_all(all).await.into_iter();
     let problems: Vec<String> = all.filter_map(Result::err).collect();
     if problems.is_empty() {
@@ -102,7 +114,7 @@ pub(crate) async fn prepare(
 }
 
 async fn set_up(
-    agent: &Agent,
+    manager: &VolumeManager,
     directory: &PodDirectory,
     sources: &Sources<'_>,
     volume: &Volume,
@@ -110,10 +122,10 @@ async fn set_up(
     let (pod, name) = (sources.pod, &volume.name);
     let done = match Remote::of_pod(pod, volume) {
         Some(remote) => {
-            let mounted = remote::mount(agent, directory, pod, name, remote).await;
+            let mounted = remote::mount(manager, directory, pod, name, remote).await;
             mounted.map(drop)
         }
-        None if claim::is_claim(volume) => claim::prepare(agent, directory, pod, volume).await,
+        None if claim::is_claim(volume) => claim::prepare(manager, directory, pod, volume).await,
         // Pulled with the image of the first container that mounts it.
         None if volume.image.is_some() => Ok(()),
         None => one(directory, volume, sources).await,
@@ -311,12 +323,12 @@ fn is_mounted(path: &Path) -> io::Result<bool> {
 }
 
 /// Removes every volume of a pod that has ended and gives up its claims of devices, however long those take who have to do it.
-pub(crate) async fn clear(agent: &Agent, pod: Option<&Pod>, directory: &PodDirectory) {
+pub(crate) async fn clear(manager: &VolumeManager, pod: Option<&Pod>, directory: &PodDirectory) {
     let (mut told, mut pause) = (String::new(), REMOVE_RETRY_FIRST);
     loop {
         // Neither kind of driver waits for the other.
-        let unprepared = claims::release(agent, directory).await;
-        let (reason, removed) = match (unprepared, remote::release(agent, directory).await) {
+        let unprepared = dra::release(&manager.dra, directory).await;
+        let (reason, removed) = match (unprepared, remote::release(manager, directory).await) {
             (Ok(()), Ok(())) => {
                 let directory = directory.clone();
                 ("FailedUnmount", blocking(move || remove(&directory)).await)
@@ -331,7 +343,7 @@ pub(crate) async fn clear(agent: &Agent, pod: Option<&Pod>, directory: &PodDirec
             && told != error
         {
             let record = EventRecord::warning(reason, error.clone(), None);
-            agent.events.pod(pod, record);
+            manager.context.events.pod(pod, record);
         }
         told = error;
         tokio::time::sleep(pause).await;
@@ -342,7 +354,7 @@ pub(crate) async fn clear(agent: &Agent, pod: Option<&Pod>, directory: &PodDirec
 /// Removes every volume of a pod but those that drivers or other machines have. A hostPath is the host's and stays, as
 /// does what a claim has.
 pub(crate) fn remove(directory: &PodDirectory) -> io::Result<()> {
-    if !remote::Entry::all(directory).is_empty() || claims::are_held(directory) {
+    if !remote::Entry::all(directory).is_empty() || dra::are_held(directory) {
         return Err(io::Error::other(
             "drivers have volumes or devices of the pod still",
         ));

@@ -1,8 +1,8 @@
 //! Contents of volumes that come from the API: configMap, secret, downwardAPI, projected.
 
-use crate::downward::{self, Facts};
-use crate::references::{self, Reference, ReferenceKind, References};
-use crate::token::Tokens;
+use crate::context::downward_api::{self, Facts};
+use crate::context::object_cache::{self, Reference, ReferenceKind, References};
+use crate::context::token::Tokens;
 use crate::volumes::atomic::{File, Payload, check_path};
 use k8s_openapi::api::core::v1::{
     Container, DownwardAPIVolumeFile, KeyToPath, Pod, Volume, VolumeProjection,
@@ -174,7 +174,7 @@ impl Keys<'_> {
             name: self.name.to_owned(),
         };
         let content = match sources.references.get(&reference).await? {
-            Some(object) => references::content(self.kind, &object),
+            Some(object) => object_cache::content(self.kind, &object),
             None if optional => return Ok(()),
             None => return Err(format!("{} {:?} not found", self.kind.title(), self.name)),
         };
@@ -233,9 +233,9 @@ fn downward_files(
     for item in items.into_iter().flatten() {
         let path = check_path(&item.path)?;
         let text = if let Some(selector) = &item.field_ref {
-            downward::field(sources.pod, sources.facts, selector)?
+            downward_api::field(sources.pod, sources.facts, selector)?
         } else if let Some(selector) = &item.resource_field_ref {
-            downward::resource(&containers, None, sources.facts, selector)?
+            downward_api::resource(&containers, None, sources.facts, selector)?
         } else {
             String::new()
         };

@@ -5,9 +5,9 @@
 //! A directory that no volume in the API refers to is never removed: it may belong to an earlier cluster.
 
 use super::claim;
-use super::provisioned::Records;
-use crate::agent::Agent;
-use crate::store::{self, PodDirectory};
+use super::local_path::Records;
+use crate::context::NodeContext;
+use crate::host::checkpoint::{self, PodDirectory};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -47,7 +47,7 @@ fn directory(volume: &Value) -> Result<Option<PathBuf>, String> {
 
 /// Whether a pod that this node has not done with mounts the directory.
 fn is_mounted(data: &Path, path: &Path) -> io::Result<bool> {
-    let mut pods = store::pod_uids(data)?.into_iter();
+    let mut pods = checkpoint::pod_uids(data)?.into_iter();
     Ok(pods.any(|uid| {
         let places = claim::places(&PodDirectory::new(data, &uid));
         places.iter().any(|place| place == path)
@@ -62,9 +62,9 @@ fn remove(data: &Path, path: &Path) -> io::Result<()> {
 }
 
 /// Removes the directory, then lets the volume go.
-async fn reclaim(agent: &Agent, volume: &Value) -> Result<(), String> {
+async fn reclaim(context: &NodeContext, volume: &Value) -> Result<(), String> {
     if let Some(path) = directory(volume)? {
-        let data = agent.config.data.clone();
+        let data = context.config.data.clone();
         let removed = tokio::task::spawn_blocking(move || remove(&data, &path)).await;
         removed
             .map_err(|error| error.to_string())?
@@ -78,7 +78,7 @@ async fn reclaim(agent: &Agent, volume: &Value) -> Result<(), String> {
         "finalizers": finalizers,
     }});
     let (kind, name) = (kinds::PERSISTENT_VOLUME, meta::name(volume));
-    let client = &agent.client;
+    let client = &context.client;
     match client
         .patch(kind, "", name, "", PatchType::Merge, &patch)
         .await
@@ -91,15 +91,15 @@ async fn reclaim(agent: &Agent, volume: &Value) -> Result<(), String> {
 }
 
 /// Follows the volumes that are directories of this node, until `shutdown`.
-pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
+pub(crate) async fn follow(context: Arc<NodeContext>, shutdown: CancellationToken) {
     let options = InformerOptions {
-        label_selector: format!("{NODE_LABEL}={}", agent.config.name),
+        label_selector: format!("{NODE_LABEL}={}", context.config.name),
         ..InformerOptions::default()
     };
-    let client = agent.client.clone();
+    let client = context.client.clone();
     let (_informer, mut changes) = Informer::start(client, kinds::PERSISTENT_VOLUME, options);
     let mut due: BTreeMap<String, Value> = BTreeMap::new();
-    let records = Records::of(&agent.config.data);
+    let records = Records::of(&context.config.data);
     // The names in the first list, until they are on disk.
     let mut first_list = Some(BTreeSet::new());
     let mut listed = false;
@@ -140,7 +140,7 @@ pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
         }
         let mut left = BTreeMap::new();
         for (name, volume) in std::mem::take(&mut due) {
-            if let Err(error) = reclaim(&agent, &volume).await {
+            if let Err(error) = reclaim(&context, &volume).await {
                 tracing::warn!(
                     volume = name,
                     error,
@@ -201,7 +201,7 @@ mod tests {
             block: false,
             takes_labels: false,
         };
-        store::write_json(&pod.claims().join("data.json"), &found).unwrap();
+        checkpoint::write_json(&pod.claims().join("data.json"), &found).unwrap();
         assert!(remove(data, &path).is_err());
         assert!(path.join("below").exists());
         super::super::remove(&pod).unwrap();

@@ -6,9 +6,9 @@
 use super::block;
 use super::csi::{self, Order};
 use super::nfs::{self, Export};
-use crate::agent::Agent;
-use crate::machine;
-use crate::store::{self, PodDirectory};
+use crate::host::checkpoint::{self, PodDirectory};
+use crate::host::machine;
+use crate::volumes::VolumeManager;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Volume};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -112,7 +112,7 @@ pub(crate) struct Entry {
 impl Entry {
     pub fn read(pod: &PodDirectory, volume: &str) -> Option<Entry> {
         let file = pod.mounts().join(format!("{volume}.json"));
-        let record = store::read_json(&file)?;
+        let record = checkpoint::read_json(&file)?;
         Some(Entry { record, file })
     }
 
@@ -130,7 +130,7 @@ impl Entry {
 
     pub fn reach(&mut self, step: Step) -> Result<(), String> {
         self.record.step = step;
-        store::write_json(&self.file, &self.record)
+        checkpoint::write_json(&self.file, &self.record)
             .map_err(|error| format!("{}: {error}", self.file.display()))
     }
 
@@ -166,7 +166,7 @@ impl Entry {
 }
 
 fn everywhere(node: &Path) -> Vec<Entry> {
-    let pods = store::pod_uids(node).unwrap_or_default();
+    let pods = checkpoint::pod_uids(node).unwrap_or_default();
     let entries = pods
         .iter()
         .flat_map(|uid| Entry::all(&PodDirectory::new(node, uid)));
@@ -187,7 +187,7 @@ pub(crate) fn in_use(node: &Path) -> BTreeSet<String> {
 
 /// Mounts one for a pod, and answers where. Repeating it changes nothing.
 pub(super) async fn mount(
-    agent: &Agent,
+    manager: &VolumeManager,
     directory: &PodDirectory,
     pod: &Pod,
     volume: &str,
@@ -199,7 +199,7 @@ pub(super) async fn mount(
         return Ok(place);
     }
     let declared = match &remote {
-        Remote::Driver(volume) => csi::declared(agent, &volume.driver).await?,
+        Remote::Driver(volume) => csi::declared(manager, &volume.driver).await?,
         Remote::Nfs(_) => None,
     };
     let attached = match &remote {
@@ -223,12 +223,12 @@ pub(super) async fn mount(
     // What was mounted before the machine's last start is not, but its driver may have more to take away.
     entry.reach(old.map_or(Step::Wanted, |old| old.step.min(Step::Begun)))?;
     if attached {
-        agent.node_changed.notify_one();
+        manager.context.node_changed.notify_one();
     }
     match &remote {
         Remote::Driver(volume) => {
             let order = Order {
-                agent,
+                manager,
                 pod,
                 volume,
                 declared: declared.as_ref(),
@@ -246,14 +246,17 @@ pub(super) async fn mount(
 }
 
 /// Gives back all that a pod has; one that cannot be given back does not hold up the others.
-pub(super) async fn release(agent: &Agent, directory: &PodDirectory) -> Result<(), String> {
+pub(super) async fn release(
+    manager: &VolumeManager,
+    directory: &PodDirectory,
+) -> Result<(), String> {
     let mut problems = Vec::new();
     for (name, entry) in Entry::all(directory) {
-        csi::growth::forget(agent, directory.uid(), &name);
+        csi::expand::forget(manager, directory.uid(), &name);
         let place = entry.record.remote.place(directory);
         let done = match &entry.record.remote {
             _ if entry.record.step == Step::Wanted => entry.strike_out(),
-            Remote::Driver(volume) => csi::unmount(agent, volume, &entry, &place).await,
+            Remote::Driver(volume) => csi::unmount(manager, volume, &entry, &place).await,
             Remote::Nfs(_) => match nfs::unmount(&place).await {
                 Ok(()) => entry.strike_out(),
                 failed => failed,
@@ -263,10 +266,10 @@ pub(super) async fn release(agent: &Agent, directory: &PodDirectory) -> Result<(
             let prefix = "UnmountVolume.TearDown failed for volume";
             problems.push(format!("{prefix} {name:?} : {cause}"));
         } else if entry.record.attached {
-            agent.node_changed.notify_one();
+            manager.context.node_changed.notify_one();
         }
     }
-    agent.drivers.tokens.forget(directory.uid());
+    manager.drivers.tokens.forget(directory.uid());
     match problems.is_empty() {
         true => Ok(()),
         false => Err(problems.join("; ")),

@@ -1,7 +1,7 @@
 //! What a node promises, seen from the API.
 
-use crate::api::PATIENCE;
-use crate::stand::{Stand, condition, container};
+use crate::fixture::{Stand, condition, container};
+use crate::mock_api::PATIENCE;
 use serde_json::{Value, json};
 use std::future::Future;
 use std::pin::Pin;
@@ -391,7 +391,7 @@ async fn a_killed_agent_changes_nothing() {
     // The node is registered anew once its agent is there; then the log goes on.
     let lines = async {
         loop {
-            if tokio::net::TcpStream::connect((crate::stand::NODE_IP, 10250))
+            if tokio::net::TcpStream::connect((crate::fixture::NODE_IP, 10250))
                 .await
                 .is_ok()
             {

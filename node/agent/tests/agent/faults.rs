@@ -1,7 +1,7 @@
 //! Agents that are killed, nodes that run short, containers without manners.
 
 use crate::cases::shell;
-use crate::stand::{PIDS_MAX, Stand, condition, container};
+use crate::fixture::{PIDS_MAX, Stand, condition, container};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

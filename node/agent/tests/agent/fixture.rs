@@ -1,7 +1,7 @@
 //! A node of its own: namespaces, directory, certificates, a stand-in API, and the agent as a
 //! process that can be killed.
 
-use crate::api::{Api, PATIENCE};
+use crate::mock_api::{Api, PATIENCE};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType};
 use serde_json::{Value, json};
 use std::net::Ipv4Addr;

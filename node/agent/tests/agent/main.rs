@@ -3,13 +3,13 @@
 //! The test binary is also the shim and the agent, and runs in namespaces of its own, so that it
 //! leaves nothing on the machine.
 
-mod api;
+mod mock_api;
 #[macro_use]
 mod cases;
 mod faults;
-mod knocks;
-mod local;
-mod stand;
+mod fixture;
+mod node_local;
+mod probes;
 mod storage;
 
 use std::process::ExitCode;
@@ -25,7 +25,7 @@ fn enter_namespaces() {
     unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).expect("unshare");
     let none: Option<&str> = None;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).expect("private mounts");
-    let address = format!("{}/32", stand::NODE_IP);
+    let address = format!("{}/32", fixture::NODE_IP);
     for args in [
         vec!["link", "set", "lo", "up"],
         vec!["address", "add", &address, "dev", "lo"],
@@ -43,7 +43,7 @@ fn main() -> ExitCode {
     match args.get(1).map(String::as_str) {
         Some("shim") => return ExitCode::from(trireme_container::shim_main(&args[2..]) as u8),
         Some("agent") => {
-            stand::agent(std::path::Path::new(&args[2]));
+            fixture::agent(std::path::Path::new(&args[2]));
             return ExitCode::SUCCESS;
         }
         _ => {}
@@ -62,8 +62,8 @@ fn main() -> ExitCode {
     let cases = [
         cases::cases(),
         faults::cases(),
-        knocks::cases(),
-        local::cases(),
+        probes::cases(),
+        node_local::cases(),
         storage::cases(),
     ];
     for (name, case) in cases.into_iter().flatten() {

@@ -1,6 +1,6 @@
 //! What a node decides by itself: pods from files, more or less for those that run, and whose users they are.
 
-use crate::stand::{Stand, condition, container};
+use crate::fixture::{Stand, condition, container};
 use serde_json::{Value, json};
 use trireme_model::{kinds, meta};
 

@@ -1,7 +1,7 @@
 //! Probes and hooks of every kind. The pods are in the node's network, where the case itself answers for them.
 
 use crate::cases::shell;
-use crate::stand::{NODE_IP, Stand, container};
+use crate::fixture::{NODE_IP, Stand, container};
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};

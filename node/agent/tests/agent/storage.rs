@@ -1,7 +1,7 @@
 //! Volumes that others have: a driver in this process, whose mounts the agent sees, and a stand-in for `mount.nfs`.
 
-use crate::api::PATIENCE;
-use crate::stand::{NODE, Stand};
+use crate::fixture::{NODE, Stand};
+use crate::mock_api::PATIENCE;
 use csi_driver::Driver;
 use serde_json::{Value, json};
 use std::path::PathBuf;

@@ -1,6 +1,6 @@
 //! One driver of devices as the node asks it.
 
-use crate::plugins::socket::{Socket, answer};
+use crate::plugin_client::{Socket, answer};
 use std::path::Path;
 use std::time::Duration;
 use trireme_proto::dra::v1::dra_plugin_client::DraPluginClient;

@@ -5,13 +5,14 @@
 //! they have done, so whoever is not sure asks.
 
 mod driver;
-mod slices;
+mod resource_slices;
 
 pub(crate) use driver::Driver;
-pub(crate) use slices::Slices;
+pub(crate) use resource_slices::Slices;
 
-use crate::agent::{Agent, lock};
-use crate::store::{self, PodDirectory};
+use crate::context::NodeContext;
+use crate::host::checkpoint::{self, PodDirectory};
+use crate::host::sync::lock;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,12 @@ use trireme_model::devices::{claims_of, is_made_for, is_reserved_for, results_of
 use trireme_model::kinds;
 use trireme_model::typed::Typed;
 use trireme_proto::dra::v1::Claim;
+
+/// Prepares and unprepares ResourceClaims through the registered DRA drivers.
+pub(crate) struct DraManager {
+    pub context: Arc<NodeContext>,
+    pub claims: Claims,
+}
 
 /// The drivers of this node, and the claims that they are being asked about.
 #[derive(Default)]
@@ -95,7 +102,9 @@ impl Held {
         let entries = std::fs::read_dir(directory.resource_claims());
         let files = entries.into_iter().flatten().flatten().map(|it| it.path());
         let whole = files.filter(|file| file.extension().is_some_and(|it| it == "json"));
-        whole.filter_map(|file| store::read_json(&file)).collect()
+        whole
+            .filter_map(|file| checkpoint::read_json(&file))
+            .collect()
     }
 
     fn file(&self, directory: &PodDirectory) -> PathBuf {
@@ -106,7 +115,7 @@ impl Held {
 
     fn note(&self, directory: &PodDirectory) -> Result<(), String> {
         let file = self.file(directory);
-        store::write_json(&file, self).map_err(|error| format!("{}: {error}", file.display()))
+        checkpoint::write_json(&file, self).map_err(|error| format!("{}: {error}", file.display()))
     }
 
     fn claim(&self) -> Claim {
@@ -120,7 +129,7 @@ impl Held {
 
 /// Has every claim of the pod prepared.
 pub(crate) async fn prepare(
-    agent: &Agent,
+    manager: &DraManager,
     pod: &Pod,
     directory: &PodDirectory,
 ) -> Result<(), String> {
@@ -143,21 +152,22 @@ pub(crate) async fn prepare(
     }
     for (name, is_own) in wanted {
         // Boxed, as most pods have none.
-        let done = Box::pin(prepare_one(agent, pod, directory, name, is_own)).await;
+        let done = Box::pin(prepare_one(manager, pod, directory, name, is_own)).await;
         done.map_err(|cause| format!("ResourceClaim {name}: {cause}"))?;
     }
     Ok(())
 }
 
 async fn prepare_one(
-    agent: &Agent,
+    manager: &DraManager,
     pod: &Pod,
     directory: &PodDirectory,
     name: &str,
     is_own: bool,
 ) -> Result<(), String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let claim = agent
+    let claim = manager
+        .context
         .client
         .get(kinds::RESOURCE_CLAIM, namespace, name)
         .await;
@@ -180,9 +190,9 @@ async fn prepare_one(
         devices: Vec::new(),
     };
     // Before anything is noted: a pod whose driver never came can go without it.
-    let drivers = held.drivers.iter().map(|name| agent.claims.driver(name));
+    let drivers = held.drivers.iter().map(|name| manager.claims.driver(name));
     let drivers = drivers.collect::<Result<Vec<_>, _>>()?;
-    let _turn = agent.claims.turn(&held.uid).await;
+    let _turn = manager.claims.turn(&held.uid).await;
     held.note(directory)?;
     for driver in drivers {
         for device in driver.prepare(&held.claim()).await? {
@@ -253,23 +263,31 @@ pub(crate) fn are_held(directory: &PodDirectory) -> bool {
 }
 
 /// Gives up the claims of a pod that has ended.
-pub(crate) async fn release(agent: &Agent, directory: &PodDirectory) -> Result<(), String> {
+pub(crate) async fn release(manager: &DraManager, directory: &PodDirectory) -> Result<(), String> {
     for held in Held::all(directory) {
-        let done = Box::pin(release_one(agent, directory, &held)).await;
+        let done = Box::pin(release_one(manager, directory, &held)).await;
         done.map_err(|cause| format!("ResourceClaim {}: {cause}", held.name))?;
     }
     Ok(())
 }
 
-async fn release_one(agent: &Agent, directory: &PodDirectory, held: &Held) -> Result<(), String> {
-    let _turn = agent.claims.turn(&held.uid).await;
+async fn release_one(
+    manager: &DraManager,
+    directory: &PodDirectory,
+    held: &Held,
+) -> Result<(), String> {
+    let _turn = manager.claims.turn(&held.uid).await;
     let data = directory.data();
-    let pods = store::pod_uids(data).map_err(|error| error.to_string())?;
+    let pods = checkpoint::pod_uids(data).map_err(|error| error.to_string())?;
     let shares =
         |uid: &String| uid != directory.uid() && held.file(&PodDirectory::new(data, uid)).exists();
     if !pods.iter().any(shares) {
         for name in &held.drivers {
-            agent.claims.driver(name)?.unprepare(&held.claim()).await?;
+            manager
+                .claims
+                .driver(name)?
+                .unprepare(&held.claim())
+                .await?;
         }
     }
     std::fs::remove_file(held.file(directory)).map_err(|error| error.to_string())

@@ -1,7 +1,7 @@
 //! A driver that is gone cannot withdraw what it has offered: its node does, so that no pod is sent to wait for it.
 
-use crate::agent::Agent;
-use crate::store;
+use super::DraManager;
+use crate::host::checkpoint;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ pub(crate) struct Slices {
 impl Slices {
     pub fn open(data: &Path) -> Slices {
         let file = data.join("device-drivers.json");
-        let names: Vec<String> = store::read_json(&file).unwrap_or_default();
+        let names: Vec<String> = checkpoint::read_json(&file).unwrap_or_default();
         let last_seen = names
             .into_iter()
             .map(|name| (name, Instant::now()))
@@ -30,9 +30,9 @@ impl Slices {
     }
 
     /// Notes who is here, and deletes the slices of those who have been away for too long.
-    pub async fn tidy(&mut self, agent: &Agent) {
+    pub async fn tidy(&mut self, manager: &DraManager) {
         let mut changed = false;
-        for name in agent.claims.names() {
+        for name in manager.claims.names() {
             changed |= self.last_seen.insert(name, Instant::now()).is_none();
         }
         let gone = self
@@ -40,7 +40,7 @@ impl Slices {
             .iter()
             .find(|(_, at)| at.elapsed() >= AWAY_MAX);
         if let Some(driver) = gone.map(|(name, _)| name.clone()) {
-            match withdraw(agent, &driver).await {
+            match withdraw(manager, &driver).await {
                 Ok(()) => changed |= self.last_seen.remove(&driver).is_some(),
                 Err(error) => {
                     tracing::warn!(driver, %error, "the slices of a driver that is gone were not deleted");
@@ -49,24 +49,31 @@ impl Slices {
             }
         }
         let names: Vec<&String> = self.last_seen.keys().collect();
-        if changed && let Err(error) = store::write_json(&self.file, &names) {
+        if changed && let Err(error) = checkpoint::write_json(&self.file, &names) {
             tracing::warn!(%error, "the drivers of devices were not noted");
         }
     }
 }
 
-async fn withdraw(agent: &Agent, driver: &str) -> Result<(), Error> {
+async fn withdraw(manager: &DraManager, driver: &str) -> Result<(), Error> {
     let own = ListOptions {
-        field_selector: format!("spec.nodeName={}", agent.config.name),
+        field_selector: format!("spec.nodeName={}", manager.context.config.name),
         ..ListOptions::default()
     };
-    for slice in agent.client.list(RESOURCE_SLICE, &own).await?.items {
+    for slice in manager
+        .context
+        .client
+        .list(RESOURCE_SLICE, &own)
+        .await?
+        .items
+    {
         if slice["spec"]["driver"] == driver {
             let same = DeleteOptions {
                 uid: meta::uid(&slice).to_owned(),
                 ..DeleteOptions::default()
             };
-            agent
+            manager
+                .context
                 .client
                 .delete(RESOURCE_SLICE, "", meta::name(&slice), &same)
                 .await?;

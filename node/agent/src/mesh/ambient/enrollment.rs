@@ -32,14 +32,14 @@ pub(super) struct Order {
 
 /// The order of a pod as it would be now.
 pub(super) async fn of(member: &Member) -> Result<Order, String> {
-    let (agent, pod) = (&member.agent, &member.pod);
+    let (ambient, pod) = (&member.ambient, &member.pod);
     let projection = ServiceAccountTokenProjection {
         audience: Some(TOKEN_AUDIENCE.to_owned()),
         expiration_seconds: Some(TOKEN_SECONDS),
         path: String::new(),
     };
-    let token = agent.ambient.tokens.get(pod, "", &projection).await?;
-    let services = agent.services.borrow().clone();
+    let token = ambient.tokens.get(pod, "", &projection).await?;
+    let services = ambient.services.borrow().clone();
     let api = services
         .services
         .get(&("default".to_owned(), "kubernetes".to_owned()));
@@ -57,16 +57,16 @@ pub(super) async fn of(member: &Member) -> Result<Order, String> {
             "POD_NAMESPACE": pod.metadata.namespace,
             "INSTANCE_IP": member.ip,
             "SERVICE_ACCOUNT": pod.spec.as_ref().map(|it| &it.service_account_name),
-            "CLUSTER_DOMAIN": agent.config.cluster_domain,
+            "CLUSTER_DOMAIN": ambient.context.config.cluster_domain,
             "DISCOVERY_ADDRESS": SocketAddr::new(api, API_PORT).to_string(),
-            "ISTIO_META_NODE_NAME": agent.config.name,
+            "ISTIO_META_NODE_NAME": ambient.context.config.name,
             "ISTIO_META_WORKLOAD_NAME": ambient::workload_name(&pod.metadata),
         },
     });
     Ok(Order {
         told,
         token,
-        authorities_pem: agent.config.trust.authorities_pem(),
+        authorities_pem: ambient.context.config.trust.authorities_pem(),
     })
 }
 

@@ -1,8 +1,7 @@
 //! One pod's way into the mesh and out of it.
 
-use super::{Enrolment, INTERCEPTED, Stage, order, whole};
-use crate::agent::Agent;
-use crate::worker::Mail;
+use super::{Ambient, Enrolment, INTERCEPTED, Stage, enrollment, whole};
+use crate::context::mailbox::Mail;
 use k8s_openapi::api::core::v1::Pod;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -31,7 +30,7 @@ pub(super) enum Wish {
 }
 
 pub(super) struct Member {
-    pub agent: Arc<Agent>,
+    pub ambient: Arc<Ambient>,
     pub pod: Arc<Pod>,
     pub uid: String,
     /// Of the enrolment.
@@ -81,7 +80,7 @@ impl Member {
         &self,
         work: impl FnOnce(&mut Enrolment, &Path) -> io::Result<T>,
     ) -> Result<T, String> {
-        let ambient = &self.agent.ambient;
+        let ambient = &self.ambient;
         let directory = ambient.order_of(&self.name);
         let mut outcome = Err("the pod's network is gone".to_owned());
         ambient.enrolments.send_if_modified(|all| {
@@ -152,7 +151,7 @@ impl Member {
 
     async fn intercept(&self) -> Result<(), String> {
         // By this the next agent knows that there may be rules.
-        self.with(|_, directory| order::make_directory(directory))?;
+        self.with(|_, directory| enrollment::make_directory(directory))?;
         let rules = Interception {
             by_mark: true,
             ..Interception::default()
@@ -161,17 +160,17 @@ impl Member {
     }
 
     async fn order(&self) -> Result<(), String> {
-        let order = order::of(self).await?;
+        let order = enrollment::of(self).await?;
         self.with(|_, directory| {
             order.write(directory)?;
-            let orders = &self.agent.ambient.orders;
+            let orders = &self.ambient.orders;
             orders.send_if_modified(|all| all.insert(self.name.clone()));
             Ok(())
         })
     }
 
     async fn served(&self) -> Result<(), String> {
-        let mut heard = self.agent.ambient.heard.subscribe();
+        let mut heard = self.ambient.heard.subscribe();
         let served = heard.wait_for(|it| it.of(&self.name).is_ok());
         // Either way the newest word counts.
         let _ = timeout(PROXY_PATIENCE, served).await;
@@ -180,8 +179,7 @@ impl Member {
 
     async fn leave(&self) -> Result<(), String> {
         self.in_network(Interception::remove).await?;
-        self.agent
-            .ambient
+        self.ambient
             .release_if(&self.uid, |it| it.name == self.name);
         self.wake_worker().await;
         Ok(())

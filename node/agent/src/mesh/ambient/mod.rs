@@ -1,6 +1,6 @@
 //! The mesh without sidecars: pods whose connections are led through the node's one proxy.
 //!
-//! A pod's worker says what the labels wish; a task for each enrolled pod (`member`) writes the proxy's order (`order`),
+//! A pod's worker says what the labels wish; a task for each enrolled pod (`member`) writes the proxy's order (`enrollment`),
 //! puts the rules in, and waits until the proxy serves. `process` keeps the proxy running while there are orders, and
 //! `namespaces` follows which namespaces enrol their pods.
 //!
@@ -14,15 +14,17 @@
 //! stay while it is away, so that connections are refused and never pass it by. The pod's condition, by which clients
 //! choose mutual TLS, is true only while the rules hold.
 
+mod enrollment;
 mod member;
 mod namespaces;
-mod order;
 mod process;
 
-use crate::agent::Agent;
-use crate::store::{self, Record};
-use crate::token::Tokens;
-use crate::worker::Worker;
+use crate::context::NodeContext;
+use crate::context::mailbox::{Mail, Sandboxed};
+use crate::context::pod_index::PodIndex;
+use crate::context::token::Tokens;
+use crate::host::checkpoint::{self, PodDirectory, Record};
+use crate::network::services::Services;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -31,12 +33,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
-use tokio::task::AbortHandle;
+use tokio::sync::{mpsc, watch};
+use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
-use trireme_client::Client;
 use trireme_model::ambient::{self, Candidate};
-use trireme_node_lifecycle::{Instance, SandboxState, manifest};
+use trireme_node_lifecycle::{Instance, PodRuntime, SandboxState, manifest};
 
 /// How long a container's start waits for the proxy before it says why it does not, and is tried again.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -64,6 +65,9 @@ struct Enrolment {
 
 /// What the rest of the agent tells and asks.
 pub(crate) struct Ambient {
+    context: Arc<NodeContext>,
+    pods: Arc<PodIndex>,
+    services: watch::Receiver<Arc<Services>>,
     directory: PathBuf,
     /// Those that enrol their pods.
     namespaces: watch::Sender<BTreeSet<String>>,
@@ -120,7 +124,7 @@ fn kept(pods: &Path, is_known: impl Fn(&str) -> bool) -> BTreeMap<String, Enrolm
         let name = entry.file_name().to_string_lossy().into_owned();
         let (uid, _) = name.rsplit_once('.').unwrap_or_default();
         if !is_known(uid) || found.contains_key(uid) {
-            order::remove(&entry.path());
+            enrollment::remove(&entry.path());
             continue;
         }
         let marked = std::fs::metadata(entry.path().join(INTERCEPTED));
@@ -137,21 +141,29 @@ fn kept(pods: &Path, is_known: impl Fn(&str) -> bool) -> BTreeMap<String, Enrolm
 
 impl Ambient {
     /// Begins with what an earlier agent left.
-    pub fn open(data: &Path, client: Client, records: &[Record]) -> Ambient {
-        let directory = data.join("mesh");
+    pub fn open(
+        context: Arc<NodeContext>,
+        pods: Arc<PodIndex>,
+        services: watch::Receiver<Arc<Services>>,
+        records: &[Record],
+    ) -> Ambient {
+        let directory = context.config.data.join("mesh");
         let is_known = |uid: &str| records.iter().any(|(it, kept)| it == uid && kept.is_some());
         let enrolments = kept(&directory.join("pods"), is_known);
         let names = enrolments.values().map(|it| it.name.clone());
         let orders = names
-            .filter(|it| order::exists(&directory.join("pods").join(it)))
+            .filter(|it| enrollment::exists(&directory.join("pods").join(it)))
             .collect();
-        let namespaces = store::read_json(&directory.join(namespaces::FILE));
+        let namespaces = checkpoint::read_json(&directory.join(namespaces::FILE));
         Ambient {
             namespaces: watch::Sender::new(namespaces.unwrap_or_default()),
             enrolments: watch::Sender::new(enrolments),
             orders: watch::Sender::new(orders),
             heard: watch::Sender::default(),
-            tokens: Tokens::new(client),
+            tokens: Tokens::new(context.client.clone()),
+            context,
+            pods,
+            services,
             directory,
         }
     }
@@ -215,7 +227,7 @@ impl Ambient {
             let Some(over) = meant.then(|| all.remove(uid)).flatten() else {
                 return false;
             };
-            order::remove(&self.order_of(&over.name));
+            enrollment::remove(&self.order_of(&over.name));
             self.orders.send_if_modified(|all| all.remove(&over.name));
             self.tokens.forget(uid);
             true
@@ -223,53 +235,67 @@ impl Ambient {
     }
 }
 
-impl Worker {
-    /// Has the pod join or leave the mesh, as its labels and its sandbox are now.
-    pub fn follow_mesh(&mut self) {
-        let ambient = &self.agent.ambient;
-        let network = self.sandbox.as_ref().and_then(|it| it.netns.as_ref());
-        let (SandboxState::Ready { ip }, Some(network)) = (&self.runtime.sandbox, network) else {
-            if let Some(membership) = self.membership.take() {
-                membership.task.abort();
-            }
-            ambient.release(&self.uid);
-            return;
-        };
-        let wish = match (ambient.wants(&self.pod), ambient::is_served(&self.pod)) {
-            (true, _) => Wish::In,
-            (false, true) => Wish::Withdrawn,
-            (false, false) => Wish::Out,
-        };
-        let is_enrolled = ambient.has(&self.uid);
-        if let Some(membership) = self.membership.as_ref().filter(|_| is_enrolled) {
-            membership
-                .wish
-                .send_if_modified(|it| std::mem::replace(it, wish) != wish);
-            return;
+/// The parts of a pod worker that [`follow_mesh`] reads and updates.
+pub(crate) struct WorkerState<'a> {
+    pub pod: &'a Arc<Pod>,
+    pub uid: &'a str,
+    pub runtime: &'a PodRuntime,
+    pub sandbox: Option<&'a Sandboxed>,
+    pub directory: &'a PodDirectory,
+    pub sender: &'a mpsc::Sender<Mail>,
+    pub membership: &'a mut Option<Membership>,
+    /// The worker's tasks. The task that keeps the pod enrolled is added to them.
+    pub tasks: &'a mut JoinSet<()>,
+}
+
+/// Has the pod join or leave the mesh, as its labels and its sandbox are now.
+pub(crate) fn follow_mesh(ambient: &Arc<Ambient>, worker: WorkerState<'_>) {
+    let network = worker.sandbox.and_then(|it| it.netns.as_ref());
+    let (SandboxState::Ready { ip }, Some(network)) = (&worker.runtime.sandbox, network) else {
+        if let Some(membership) = worker.membership.take() {
+            membership.task.abort();
         }
-        self.membership = (is_enrolled || wish == Wish::In).then(|| {
-            let mut containers = self.runtime.containers.values();
-            let member = Member {
-                is_running: containers.any(|it| matches!(it.instance, Instance::Running { .. })),
-                name: ambient.enrol(&self.uid),
-                uid: self.uid.clone(),
-                agent: self.agent.clone(),
-                pod: self.pod.clone(),
-                ip: ip.clone(),
-                network: network.clone(),
-                etc: self.directory.etc(),
-                worker: self.sender.clone(),
-            };
-            let (wish, wishes) = watch::channel(wish);
-            let task = self.tasks.spawn(member.keep(wishes));
-            Membership { wish, task }
-        });
+        ambient.release(worker.uid);
+        return;
+    };
+    let wish = match (ambient.wants(worker.pod), ambient::is_served(worker.pod)) {
+        (true, _) => Wish::In,
+        (false, true) => Wish::Withdrawn,
+        (false, false) => Wish::Out,
+    };
+    let is_enrolled = ambient.has(worker.uid);
+    if let Some(membership) = worker.membership.as_ref().filter(|_| is_enrolled) {
+        membership
+            .wish
+            .send_if_modified(|it| std::mem::replace(it, wish) != wish);
+        return;
     }
+    *worker.membership = (is_enrolled || wish == Wish::In).then(|| {
+        let mut containers = worker.runtime.containers.values();
+        let member = Member {
+            is_running: containers.any(|it| matches!(it.instance, Instance::Running { .. })),
+            name: ambient.enrol(worker.uid),
+            uid: worker.uid.to_owned(),
+            ambient: ambient.clone(),
+            pod: worker.pod.clone(),
+            ip: ip.clone(),
+            network: network.clone(),
+            etc: worker.directory.etc(),
+            worker: worker.sender.clone(),
+        };
+        let (wish, wishes) = watch::channel(wish);
+        let task = worker.tasks.spawn(member.keep(wishes));
+        Membership { wish, task }
+    });
 }
 
 /// Waits until a container of the pod may start: at once unless it is enrolled.
-pub(crate) async fn holds(agent: &Agent, pod: &Pod, uid: &str, attempt: u32) -> Result<(), String> {
-    let ambient = &agent.ambient;
+pub(crate) async fn holds(
+    ambient: &Ambient,
+    pod: &Pod,
+    uid: &str,
+    attempt: u32,
+) -> Result<(), String> {
     // Who has run before is started again without a question to the servers.
     let is_doubtful = attempt == 0 && was_made_enrolled(pod);
     if !ambient.wants(pod) && !is_doubtful {
@@ -287,11 +313,11 @@ pub(crate) async fn holds(agent: &Agent, pod: &Pod, uid: &str, attempt: u32) -> 
     let served = async {
         while stage() != Some(Stage::Served) {
             let is_meant =
-                ambient.wants(pod) || (is_doubtful && namespaces::is_news(agent, pod).await);
+                ambient.wants(pod) || (is_doubtful && namespaces::is_news(ambient, pod).await);
             if !is_meant {
                 return;
             }
-            // Both senders are the agent's own.
+            // `ambient` owns both senders.
             tokio::select! {
                 _ = enrolments.changed() => {}
                 _ = namespaces.changed() => {}
@@ -307,8 +333,8 @@ pub(crate) async fn holds(agent: &Agent, pod: &Pod, uid: &str, attempt: u32) -> 
 }
 
 /// Follows namespaces and keeps the proxy until `shutdown`; the proxy goes on afterwards.
-pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
-    let both = async { tokio::join!(namespaces::follow(&agent), process::keep(&agent)) };
+pub(crate) async fn follow(ambient: Arc<Ambient>, shutdown: CancellationToken) {
+    let both = async { tokio::join!(namespaces::follow(&ambient), process::keep(&ambient)) };
     shutdown.run_until_cancelled(both).await;
 }
 

@@ -1,8 +1,7 @@
 //! Which namespaces enrol their pods. A node may see these, and no others.
 
-use super::order;
-use crate::agent::Agent;
-use crate::worker::Mail;
+use super::{Ambient, enrollment};
+use crate::context::mailbox::Mail;
 use k8s_openapi::api::core::v1::Pod;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,12 +17,16 @@ fn selector() -> String {
     format!("{LABEL}={AMBIENT}")
 }
 
-async fn list(agent: &Agent) -> Result<BTreeSet<String>, Error> {
+async fn list(ambient: &Ambient) -> Result<BTreeSet<String>, Error> {
     let options = ListOptions {
         label_selector: selector(),
         ..ListOptions::default()
     };
-    let list = agent.client.list(kinds::NAMESPACE, &options).await?;
+    let list = ambient
+        .context
+        .client
+        .list(kinds::NAMESPACE, &options)
+        .await?;
     Ok(list
         .items
         .iter()
@@ -32,9 +35,9 @@ async fn list(agent: &Agent) -> Result<BTreeSet<String>, Error> {
 }
 
 /// Waits for an answer; servers of the first release refuse nodes the question.
-async fn listed(agent: &Agent) -> BTreeSet<String> {
+async fn listed(ambient: &Ambient) -> BTreeSet<String> {
     loop {
-        match list(agent).await {
+        match list(ambient).await {
             Ok(names) => return names,
             Err(error) => tracing::debug!(%error, "the mesh's namespaces cannot be listed"),
         }
@@ -43,18 +46,19 @@ async fn listed(agent: &Agent) -> BTreeSet<String> {
 }
 
 /// Of a pod whose namespace this node knows no label of: whether it has one, of which the node is still to hear.
-pub(super) async fn is_news(agent: &Agent, pod: &Pod) -> bool {
+pub(super) async fn is_news(ambient: &Ambient, pod: &Pod) -> bool {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    listed(agent).await.contains(namespace)
+    listed(ambient).await.contains(namespace)
 }
 
-pub(super) async fn follow(agent: &Agent) {
-    listed(agent).await;
+pub(super) async fn follow(ambient: &Ambient) {
+    listed(ambient).await;
     let options = InformerOptions {
         label_selector: selector(),
         ..InformerOptions::default()
     };
-    let (_informer, mut changes) = Informer::start(agent.client.clone(), kinds::NAMESPACE, options);
+    let (_informer, mut changes) =
+        Informer::start(ambient.context.client.clone(), kinds::NAMESPACE, options);
     let (mut names, mut is_complete) = (BTreeSet::new(), false);
     while let Some(change) = changes.recv().await {
         match change {
@@ -62,22 +66,22 @@ pub(super) async fn follow(agent: &Agent) {
             Change::Delete(it) => drop(names.remove(meta::name(&it))),
             Change::Progress { .. } => is_complete = true,
         }
-        if is_complete && *agent.ambient.namespaces.borrow() != names {
-            take(agent, &names).await;
+        if is_complete && *ambient.namespaces.borrow() != names {
+            take(ambient, &names).await;
         }
     }
 }
 
-async fn take(agent: &Agent, names: &BTreeSet<String>) {
-    let directory = &agent.ambient.directory;
-    let written = order::make_directory(directory).and_then(|()| {
+async fn take(ambient: &Ambient, names: &BTreeSet<String>) {
+    let directory = &ambient.directory;
+    let written = enrollment::make_directory(directory).and_then(|()| {
         trireme_atomic_file::replace(&directory.join(FILE), &serde_json::to_vec(names)?)
     });
     if let Err(error) = written {
         tracing::warn!(%error, "the mesh's namespaces were not kept");
     }
-    let before = agent.ambient.namespaces.send_replace(names.clone());
-    for handle in agent.pods.all() {
+    let before = ambient.namespaces.send_replace(names.clone());
+    for handle in ambient.pods.all() {
         let namespace = handle.seen.borrow().pod.metadata.namespace.clone();
         if namespace.is_some_and(|it| before.contains(&it) != names.contains(&it)) {
             // An error means that the worker has just ended.

@@ -1,8 +1,8 @@
 //! The node's proxy as a process: started with the first order, found again by the next agent, started anew when it
 //! dies. It ends by itself when no order is left.
 
-use crate::agent::Agent;
-use crate::builtin;
+use super::Ambient;
+use crate::images::builtin;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -53,15 +53,14 @@ impl Heard {
 }
 
 /// For ever.
-pub(super) async fn keep(agent: &Agent) {
-    let ambient = &agent.ambient;
+pub(super) async fn keep(ambient: &Ambient) {
     let mut orders = ambient.orders.subscribe();
     let mut pause = PAUSE_FIRST;
     loop {
         // The sender is the agent's own.
         let _ = orders.wait_for(|it| !it.is_empty()).await;
         let began = Instant::now();
-        let ended = attend(agent).await;
+        let ended = attend(ambient).await;
         let is_missed = !orders.borrow().is_empty();
         let failure = is_missed.then(|| {
             let log = ambient.directory.join("proxy.log");
@@ -83,20 +82,20 @@ pub(super) async fn keep(agent: &Agent) {
 }
 
 /// Speaks with the proxy that there is, or a new one, until it ends.
-async fn attend(agent: &Agent) -> io::Result<()> {
+async fn attend(ambient: &Ambient) -> io::Result<()> {
     // By way of the open directory: its path may be longer than a socket's address holds.
-    let directory = File::open(&agent.ambient.directory)?;
+    let directory = File::open(&ambient.directory)?;
     let address = format!("/proc/self/fd/{}/proxy.sock", directory.as_raw_fd());
     if let Ok(stream) = UnixStream::connect(&address).await {
-        return converse(agent, stream).await;
+        return converse(ambient, stream).await;
     }
     // Dropped, it goes on, and the runtime collects its end.
-    let mut child = start(agent)?;
+    let mut child = start(ambient)?;
     let began = Instant::now();
     loop {
         sleep(SOCKET_POLL).await;
         if let Ok(stream) = UnixStream::connect(&address).await {
-            return converse(agent, stream).await;
+            return converse(ambient, stream).await;
         }
         if let Some(status) = child.try_wait()? {
             return Err(io::Error::other(format!("it has ended with {status}")));
@@ -108,17 +107,17 @@ async fn attend(agent: &Agent) -> io::Result<()> {
     }
 }
 
-async fn converse(agent: &Agent, mut stream: UnixStream) -> io::Result<()> {
+async fn converse(ambient: &Ambient, mut stream: UnixStream) -> io::Result<()> {
     let (reader, mut writer) = stream.split();
     let mut lines = BufReader::new(reader).lines();
-    let mut orders = agent.ambient.orders.subscribe();
+    let mut orders = ambient.orders.subscribe();
     orders.mark_changed();
     loop {
         tokio::select! {
             line = lines.next_line() => {
                 let Some(line) = line? else { return Ok(()) };
                 let pods = serde_json::from_str(&line)?;
-                agent.ambient.heard.send_replace(Heard { pods, failure: None });
+                ambient.heard.send_replace(Heard { pods, failure: None });
             }
             _ = orders.changed() => writer.write_all(b"\n").await?,
         }
@@ -126,11 +125,11 @@ async fn converse(agent: &Agent, mut stream: UnixStream) -> io::Result<()> {
 }
 
 /// In a process group and a cgroup of its own, below the node's: the agent's end is not its end, the node's is.
-fn start(agent: &Agent) -> io::Result<Child> {
-    let directory = &agent.ambient.directory;
+fn start(ambient: &Ambient) -> io::Result<Child> {
+    let directory = &ambient.directory;
     let cgroup = Cgroup::new(format!(
         "{}/proxy",
-        agent.config.cgroup_root.trim_end_matches('/')
+        ambient.context.config.cgroup_root.trim_end_matches('/')
     ));
     cgroup.create().map_err(io::Error::other)?;
     let log = File::options()

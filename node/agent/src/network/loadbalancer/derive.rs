@@ -1,6 +1,6 @@
 //! Which nodes have to do with an address of a load balancer, and in which order.
 
-use crate::services::{Services, hosts};
+use crate::network::services::{Services, hosts};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};

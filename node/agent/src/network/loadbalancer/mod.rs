@@ -4,7 +4,7 @@ mod announcer;
 mod derive;
 mod message;
 
-use crate::agent::Agent;
+use crate::network::NodeNetwork;
 use announcer::{Announcer, News};
 pub(crate) use derive::Candidates;
 use derive::{Candidate, Links, Owner, Wishes, orders, owners};
@@ -72,9 +72,14 @@ fn take<T: Typed>(all: &mut BTreeMap<String, T>, change: Change) -> bool {
 }
 
 /// Waits for an API that knows of pools: where a server of an older release answers, there are none.
-async fn served(agent: &Agent) {
+async fn served(network: &NodeNetwork) {
     let options = ListOptions::default();
-    while let Err(error) = agent.client.list(kinds::L2_ADVERTISEMENT, &options).await {
+    while let Err(error) = network
+        .context
+        .client
+        .list(kinds::L2_ADVERTISEMENT, &options)
+        .await
+    {
         tracing::debug!(%error, "address pools cannot be listed");
         tokio::time::sleep(RETRY).await;
     }
@@ -120,22 +125,22 @@ impl Looked {
 }
 
 /// Keeps the announcer told of what is this node's turn, until `shutdown`.
-pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
+pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
     tokio::select! {
-        () = served(&agent) => {}
+        () = served(&network) => {}
         () = shutdown.cancelled() => return,
     }
     // Pools are of IPv4, and so is what nodes say to each other about them.
-    let mut own = [agent.config.internal_ip]
+    let mut own = [network.context.config.internal_ip]
         .into_iter()
-        .chain(agent.config.second_ip);
+        .chain(network.context.config.second_ip);
     let Some(own) = own.find(IpAddr::is_ipv4) else {
         return;
     };
     let (sender, receiver) = watch::channel(Arc::new(BTreeMap::new()));
     let (news, mut heard) = mpsc::channel(NEWS_MAX);
     let announcer = Announcer {
-        address: SocketAddr::new(own, agent.config.listen.port()),
+        address: SocketAddr::new(own, network.context.config.listen.port()),
         orders: receiver,
         news,
     };
@@ -148,11 +153,17 @@ pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
             return;
         }
     };
-    let start = |kind| Informer::start(agent.client.clone(), kind, InformerOptions::default());
+    let start = |kind| {
+        Informer::start(
+            network.context.client.clone(),
+            kind,
+            InformerOptions::default(),
+        )
+    };
     let (_pools, mut pools) = start(kinds::IP_ADDRESS_POOL);
     let (_advertisements, mut advertisements) = start(kinds::L2_ADVERTISEMENT);
-    let mut services = agent.services.clone();
-    let mut candidates = agent.candidates.subscribe();
+    let mut services = network.services.clone();
+    let mut candidates = network.candidates.subscribe();
     let mut wishes = Wishes::default();
     let mut owned: BTreeMap<Ipv4Addr, Owner> = BTreeMap::new();
     let mut looked = Looked::default();
@@ -174,7 +185,7 @@ pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
                 None => break,
             },
             Some(news) = heard.recv() => {
-                tell(&agent, &owned, news);
+                tell(&network, &owned, news);
                 false
             }
             () = tokio::time::sleep_until(due) => {
@@ -188,7 +199,7 @@ pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
                     if let Err(error) = looked.look(asked.0, asked.1).await {
                         tracing::warn!(error, "this machine's links are not known");
                     }
-                    let name = &agent.config.name;
+                    let name = &network.context.config.name;
                     let new = orders(&owned, &view, &nodes, &wishes, &looked.links, name);
                     sender.send_if_modified(|old| {
                         let changed = **old != new;
@@ -236,16 +247,16 @@ fn asked(
 }
 
 /// Leaves word in the events of the Service that has the address.
-fn tell(agent: &Agent, owned: &BTreeMap<Ipv4Addr, Owner>, news: News) {
+fn tell(network: &NodeNetwork, owned: &BTreeMap<Ipv4Addr, Owner>, news: News) {
     let (News::Began(address) | News::Contested(address, _)) = news;
-    let services = agent.services.borrow().clone();
+    let services = network.services.borrow().clone();
     let service = owned.get(&address);
     let Some(service) = service.and_then(|owner| services.services.get(&owner.key)) else {
         return;
     };
-    let node = &agent.config.name;
+    let node = &network.context.config.name;
     match news {
-        News::Began(_) => agent.events.service(
+        News::Began(_) => network.context.events.service(
             service,
             EventType::Normal,
             "nodeAssigned",
@@ -253,7 +264,7 @@ fn tell(agent: &Agent, owned: &BTreeMap<Ipv4Addr, Owner>, news: News) {
         ),
         News::Contested(_, hardware) => {
             let hardware = hardware.map(|byte| format!("{byte:02x}")).join(":");
-            agent.events.service(
+            network.context.events.service(
                 service,
                 EventType::Warning,
                 "AddressConflict",

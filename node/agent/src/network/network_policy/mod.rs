@@ -4,9 +4,8 @@
 
 mod derive;
 
-use crate::agent::Agent;
-use crate::ipv6;
-use crate::store::Record;
+use crate::host::checkpoint::Record;
+use crate::network::{NodeNetwork, ipv6};
 pub(crate) use derive::Subject;
 use derive::{Asked, World};
 use k8s_openapi::api::core::v1::Pod;
@@ -242,31 +241,39 @@ impl State {
 
 /// Waits for an API that knows the kind. Where a server of the first release answers, no pod has to wait for rules, and
 /// those that there are stay.
-async fn served(agent: &Agent) {
+async fn served(network: &NodeNetwork) {
     let options = ListOptions::default();
     loop {
-        match agent.client.list(kinds::NETWORK_POLICY, &options).await {
+        match network
+            .context
+            .client
+            .list(kinds::NETWORK_POLICY, &options)
+            .await
+        {
             Ok(_) => break,
             Err(error) if error.is_not_found() => {
-                agent.policies.in_force.send_replace(ALL);
+                network.policies.in_force.send_replace(ALL);
             }
             Err(error) => tracing::debug!(%error, "network policies cannot be listed"),
         }
         tokio::time::sleep(RETRY).await;
     }
-    agent.policies.in_force.send_replace(0);
+    network.policies.in_force.send_replace(0);
 }
 
 /// Follows policies and whom they mean, and keeps the kernel's rules, until `shutdown`.
-pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
+pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
     tokio::select! {
-        () = served(&agent) => {}
+        () = served(&network) => {}
         () = shutdown.cancelled() => return,
     }
     let options = InformerOptions::default();
-    let (_informer, mut policies) =
-        Informer::start(agent.client.clone(), kinds::NETWORK_POLICY, options);
-    let mut own = agent.policies.own.subscribe();
+    let (_informer, mut policies) = Informer::start(
+        network.context.client.clone(),
+        kinds::NETWORK_POLICY,
+        options,
+    );
+    let mut own = network.policies.own.subscribe();
     let mut state = State::default();
     let mut gather = GATHER;
     // When rules are to be made, if they are.
@@ -275,7 +282,7 @@ pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
     loop {
         let changed = tokio::select! {
             change = policies.recv() => match change {
-                Some(change) => state.take_policy(change, &agent.client),
+                Some(change) => state.take_policy(change, &network.context.client),
                 None => return,
             },
             seen = Others::next(&mut state.others) => match seen {
@@ -296,19 +303,19 @@ pub(crate) async fn follow(agent: Arc<Agent>, shutdown: CancellationToken) {
                         Ok((kept, Ok(()))) => {
                             state = kept;
                             if is_due {
-                                agent.policies.in_force.send_replace(now.changes);
-                                agent.set_network_problem("policies", None);
+                                network.policies.in_force.send_replace(now.changes);
+                                network.set_network_problem("policies", None);
                             }
                         }
                         Ok((kept, Err(error))) => {
                             state = kept;
                             tracing::error!(%error, "network policies could not be written");
-                            agent.set_network_problem("policies", Some(error));
+                            network.set_network_problem("policies", Some(error));
                             due = Some(Instant::now() + RETRY);
                         }
                         Err(error) => {
                             tracing::error!(%error, "writing network policies failed");
-                            agent.set_network_problem("policies", Some(error.to_string()));
+                            network.set_network_problem("policies", Some(error.to_string()));
                             return;
                         }
                     }

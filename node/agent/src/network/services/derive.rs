@@ -1,6 +1,6 @@
 //! What follows from the services: rules, names, variables, ports.
 
-use super::reach::{Place, Reach, reach};
+use super::topology::{Place, Reach, reach};
 use super::{Key, Services};
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -303,7 +303,7 @@ pub(crate) fn target_port(
 
 #[cfg(test)]
 mod tests {
-    use super::super::memory::Memory;
+    use super::super::rule_cache::Memory;
     use super::*;
     use serde_json::json;
     use std::net::{Ipv4Addr, Ipv6Addr};

@@ -1,9 +1,9 @@
 //! `healthCheckNodePort`: where a load balancer outside asks each node whether it has endpoints of a service.
 
 use super::derive::{is_anothers, port_number};
-use super::{Key, Services, reach};
-use crate::agent::Agent;
-use crate::server::{Body, document};
+use super::{Key, Services, topology};
+use crate::http_response::{Body, document};
+use crate::network::NodeNetwork;
 use http::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::json;
@@ -34,15 +34,15 @@ fn ports(view: &Services) -> BTreeSet<(u16, Key)> {
 }
 
 /// Listens at the ports that services have, until `shutdown`.
-pub(crate) async fn serve(agent: Arc<Agent>, shutdown: CancellationToken) {
-    let mut view = agent.services.clone();
+pub(crate) async fn serve(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
+    let mut view = network.services.clone();
     let mut open = BTreeMap::new();
     loop {
         let wanted = ports(&view.borrow_and_update());
         open.retain(|port, _| wanted.contains(port));
         for (port, key) in wanted {
             open.entry((port, key.clone())).or_insert_with(|| {
-                AbortOnDropHandle::new(tokio::spawn(keep_open(agent.clone(), port, key)))
+                AbortOnDropHandle::new(tokio::spawn(keep_open(network.clone(), port, key)))
             });
         }
         tokio::select! {
@@ -52,19 +52,20 @@ pub(crate) async fn serve(agent: Arc<Agent>, shutdown: CancellationToken) {
     }
 }
 
-async fn keep_open(agent: Arc<Agent>, port: u16, key: Key) {
+async fn keep_open(network: Arc<NodeNetwork>, port: u16, key: Key) {
     let mut told = String::new();
     loop {
-        let Err(error) = listen(&agent, port, &key).await;
+        let Err(error) = listen(&network, port, &key).await;
         let message = format!(
             "node {} cannot answer health checks at port {port}: {error}",
-            agent.config.name
+            network.context.config.name
         );
-        let service = agent.services.borrow().services.get(&key).cloned();
+        let service = network.services.borrow().services.get(&key).cloned();
         if let Some(service) = service.filter(|_| told != message) {
             told.clone_from(&message);
             let reason = "FailedToStartServiceHealthcheck";
-            agent
+            network
+                .context
                 .events
                 .service(&service, EventType::Warning, reason, message);
         }
@@ -72,7 +73,7 @@ async fn keep_open(agent: Arc<Agent>, port: u16, key: Key) {
     }
 }
 
-async fn listen(agent: &Arc<Agent>, port: u16, key: &Key) -> std::io::Result<Infallible> {
+async fn listen(network: &Arc<NodeNetwork>, port: u16, key: &Key) -> std::io::Result<Infallible> {
     // For both families, where the kernel has both.
     let places: [SocketAddr; 2] = [
         (Ipv6Addr::UNSPECIFIED, port).into(),
@@ -85,9 +86,9 @@ async fn listen(agent: &Arc<Agent>, port: u16, key: &Key) -> std::io::Result<Inf
             connections.join_next().await;
         }
         let (stream, _) = listener.accept().await?;
-        let (agent, key) = (agent.clone(), key.clone());
+        let (network, key) = (network.clone(), key.clone());
         let service = hyper::service::service_fn(move |_| {
-            std::future::ready(Ok::<_, Infallible>(answer(&agent, &key)))
+            std::future::ready(Ok::<_, Infallible>(answer(&network, &key)))
         });
         let served = hyper::server::conn::http1::Builder::new()
             .keep_alive(false)
@@ -97,9 +98,13 @@ async fn listen(agent: &Arc<Agent>, port: u16, key: &Key) -> std::io::Result<Inf
 }
 
 /// In the form of Kubernetes' own proxy.
-fn answer(agent: &Agent, key: &Key) -> Response<Body> {
-    let count = reach::ready_on(&agent.services.borrow(), key, &agent.config.name);
-    let is_well = agent.network_problem().is_none();
+fn answer(network: &NodeNetwork, key: &Key) -> Response<Body> {
+    let count = topology::ready_on(
+        &network.services.borrow(),
+        key,
+        &network.context.config.name,
+    );
+    let is_well = network.network_problem().is_none();
     let mut response = document(&json!({
         "service": {"namespace": key.0, "name": key.1}, "localEndpoints": count, "serviceProxyHealthy": is_well,
     }));

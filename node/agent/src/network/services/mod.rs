@@ -2,18 +2,17 @@
 //! environment variables that containers get.
 
 mod derive;
-pub(crate) mod health;
+pub(crate) mod health_check;
 pub(crate) mod host_port;
-mod memory;
-mod reach;
+mod rule_cache;
+mod topology;
 
-use crate::agent::Agent;
-use crate::ipv6::Ipv6;
+use crate::network::NodeNetwork;
+use crate::network::ipv6::Ipv6;
 pub(crate) use derive::{environment, snapshot, target_port};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use memory::{Memory, Slices};
-pub(crate) use reach::{Place, hosts};
+use rule_cache::{Memory, Slices};
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use std::sync::Arc;
@@ -21,6 +20,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+pub(crate) use topology::{Place, hosts};
 use trireme_client::{Change, Informer, InformerOptions};
 use trireme_model::typed::Typed;
 use trireme_model::{kinds, meta};
@@ -158,14 +158,21 @@ pub(crate) struct Published {
 }
 
 /// Follows services and endpoint slices and keeps kernel, DNS and view up to date.
-pub(crate) async fn follow(agent: Arc<Agent>, published: Published, shutdown: CancellationToken) {
+pub(crate) async fn follow(
+    network: Arc<NodeNetwork>,
+    published: Published,
+    shutdown: CancellationToken,
+) {
     let options = InformerOptions::default;
     let (_services, mut services) =
-        Informer::start(agent.client.clone(), kinds::SERVICE, options());
-    let (_slices, mut slices) =
-        Informer::start(agent.client.clone(), kinds::ENDPOINT_SLICE, options());
+        Informer::start(network.context.client.clone(), kinds::SERVICE, options());
+    let (_slices, mut slices) = Informer::start(
+        network.context.client.clone(),
+        kinds::ENDPOINT_SLICE,
+        options(),
+    );
     let (kernel_sender, kernel) = watch::channel(Arc::new(Services::default()));
-    let mut kernel_task = tokio::spawn(keep_rules(agent.clone(), kernel, shutdown.clone()));
+    let mut kernel_task = tokio::spawn(keep_rules(network.clone(), kernel, shutdown.clone()));
     let mut now = Services::default();
     let mut told = Instant::now();
     loop {
@@ -202,7 +209,7 @@ pub(crate) async fn follow(agent: Arc<Agent>, published: Published, shutdown: Ca
             if !(last.complete() && view.has_the_names_of(&last)) {
                 // The kernel's rules are written while names are made.
                 tokio::task::yield_now().await;
-                let names = snapshot(&view, &agent.config.cluster_domain);
+                let names = snapshot(&view, &network.context.config.cluster_domain);
                 published.names.send_replace(Arc::new(names));
             }
         }
@@ -244,29 +251,29 @@ impl Kernel {
 
 /// Writes the newest rules to the kernel, one transaction after the other.
 async fn keep_rules(
-    agent: Arc<Agent>,
+    network: Arc<NodeNetwork>,
     mut newest: watch::Receiver<Arc<Services>>,
     shutdown: CancellationToken,
 ) {
     let pod_cidr = tokio::select! {
-        cidr = agent.pod_cidr() => cidr,
+        cidr = network.pod_cidr() => cidr,
         () = shutdown.cancelled() => return,
     };
     let (sender, mut receiver) = mpsc::channel::<()>(1);
-    let mut host_ports = agent.host_ports.subscribe();
-    let mut ipv6_ranges = agent.ipv6.subscribe();
+    let mut host_ports = network.host_ports.subscribe();
+    let mut ipv6_ranges = network.ipv6.subscribe();
     let (mut ipv4_rules, mut ipv6_rules) = (Memory::default(), Memory::default());
     let mut rules_state = Some(Kernel {
-        ipv4: pod_cidr.and_then(|pod_cidr| kernel_of_ipv4(&agent, pod_cidr)),
+        ipv4: pod_cidr.and_then(|pod_cidr| kernel_of_ipv4(&network, pod_cidr)),
         ipv6: None,
     });
     loop {
         let view = newest.borrow_and_update().clone();
         if view.complete() {
-            let node = agent.node.borrow().clone();
+            let node = network.context.node.borrow().clone();
             let labels = node.as_ref().and_then(|node| node.metadata.labels.as_ref());
             let place = Place {
-                node: &agent.config.name,
+                node: &network.context.config.name,
                 zone: labels
                     .and_then(|labels| labels.get(ZONE))
                     .map(String::as_str),
@@ -296,14 +303,14 @@ async fn keep_rules(
                     rules_state = Some(state);
                     match result {
                         Ok(conflicts) => {
-                            agent.set_network_problem("rules", None);
+                            network.set_network_problem("rules", None);
                             for conflict in conflicts {
                                 tracing::warn!(conflict, "a service rule is left out");
                             }
                         }
                         Err(error) => {
                             tracing::error!(%error, "service rules could not be written");
-                            agent.set_network_problem("rules", Some(error.to_string()));
+                            network.set_network_problem("rules", Some(error.to_string()));
                             let again = sender.clone();
                             tokio::spawn(async move {
                                 tokio::time::sleep(RETRY).await;
@@ -329,9 +336,9 @@ async fn keep_rules(
     }
 }
 
-fn kernel_of_ipv4(agent: &Agent, pod_cidr: Cidr) -> Option<ServiceRules> {
-    let (cluster_cidr, service_cidr) = agent.config.ipv4_ranges()?;
-    let own = Address::of(agent.config.internal_ip);
+fn kernel_of_ipv4(network: &NodeNetwork, pod_cidr: Cidr) -> Option<ServiceRules> {
+    let (cluster_cidr, service_cidr) = network.context.config.ipv4_ranges()?;
+    let own = Address::of(network.context.config.internal_ip);
     Some(ServiceRules::new(ServiceRulesConfig {
         node_ip: own.or(AddressPool::node_address(pod_cidr))?,
         pod_cidr,

@@ -1,7 +1,7 @@
 //! `httpGet` of probes and hooks: redirects are followed as long as they stay on the host.
 
 use super::{Failure, OUTPUT_MAX_BYTES, Target, dial_error, host_port};
-use crate::services::target_port;
+use crate::network::services::target_port;
 use bytes::Bytes;
 use http::{Request, Response, Uri};
 use http_body_util::{BodyExt, Empty, Limited};
@@ -83,7 +83,7 @@ impl Url<'_> {
 pub(super) async fn get(
     target: &Target<'_>,
     action: &HTTPGetAction,
-    agent: &str,
+    manager: &str,
     timeout: Duration,
 ) -> Result<(u16, String), Failure> {
     let path = action.path.as_deref().unwrap_or_default();
@@ -99,7 +99,7 @@ pub(super) async fn get(
     };
     let answered = async {
         for _ in 0..REQUESTS_MAX {
-            let answer = once(target, &url, action, agent).await?;
+            let answer = once(target, &url, action, manager).await?;
             let status = answer.status().as_u16();
             let location = answer.headers().get(http::header::LOCATION);
             let location = location.filter(|_| matches!(status, 301..=303 | 307 | 308));
@@ -120,7 +120,7 @@ async fn once(
     target: &Target<'_>,
     url: &Url<'_>,
     action: &HTTPGetAction,
-    agent: &str,
+    manager: &str,
 ) -> Result<Response<String>, String> {
     let address = url.address();
     let mut request = Request::get(url.path.replace(' ', "%20"));
@@ -130,7 +130,7 @@ async fn once(
     }
     for (name, value) in [
         ("host", address.as_str()),
-        ("user-agent", agent),
+        ("user-agent", manager),
         ("accept", "*/*"),
         ("connection", "close"),
     ] {

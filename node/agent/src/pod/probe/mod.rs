@@ -1,20 +1,21 @@
 //! Carrying out probes and lifecycle hooks.
 
-mod get;
+mod http_get;
+mod liveness_readiness_probe;
 
-use crate::environment;
-use crate::services::target_port;
+pub(crate) use liveness_readiness_probe::probe;
+
+use crate::network::services::target_port;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use k8s_openapi::api::core::v1::{Container, GRPCAction, LifecycleHandler, Probe, TCPSocketAction};
+use k8s_openapi::api::core::v1::{Container, GRPCAction, LifecycleHandler, TCPSocketAction};
 use nix::sys::socket::{setsockopt, sockopt};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::net::{TcpSocket, TcpStream};
 use trireme_container::{ContainerError, Runtime};
 use trireme_network::PROBE_MARK;
-use trireme_node_lifecycle::ProbeOutcome;
 
 /// Bytes of an answer or of a command's output that are kept: the kubelet's number.
 const OUTPUT_MAX_BYTES: usize = 10 * 1024;
@@ -79,55 +80,6 @@ pub(crate) fn dial_error(address: &str, error: &std::io::Error) -> String {
     format!("dial tcp {address}: connect: {cause}")
 }
 
-/// Probes once.
-pub(crate) async fn probe(target: &Target<'_>, probe: &Probe) -> ProbeOutcome {
-    let seconds = probe
-        .timeout_seconds
-        .and_then(|s| u64::try_from(s).ok())
-        .unwrap_or(1)
-        .max(1);
-    let timeout = Duration::from_secs(seconds);
-    let result = if let Some(exec) = &probe.exec {
-        // It may name the variables whose values stand in the manifest.
-        let variables = target.container.env.iter().flatten();
-        let variables = variables
-            .map(|it| (it.name.clone(), it.value.clone().unwrap_or_default()))
-            .collect();
-        let words = exec.command.iter().flatten();
-        let command: Vec<String> = words
-            .map(|word| environment::expand(word, &variables))
-            .collect();
-        run(target, &command, timeout).await
-    } else if let Some(action) = &probe.http_get {
-        match get::get(target, action, "kube-probe/1.36", timeout).await {
-            Ok((200..300, _)) => Ok(()),
-            Ok((300..400, body)) => {
-                return ProbeOutcome::Warning(format!(
-                    "Probe terminated redirects, Response body: {body}"
-                ));
-            }
-            Ok((status, _)) => Err(Failure::Failed(format!(
-                "HTTP probe failed with statuscode: {status}"
-            ))),
-            Err(failure) => Err(failure),
-        }
-    } else if let Some(tcp) = &probe.tcp_socket {
-        tcp_socket(target, tcp, timeout).await
-    } else if let Some(grpc) = &probe.grpc {
-        grpc_health(target, grpc, timeout).await
-    } else {
-        Err(Failure::Errored(format!(
-            "missing probe handler for {}",
-            target.container.name
-        )))
-    };
-    match result {
-        Ok(()) => ProbeOutcome::Success,
-        Err(Failure::Failed(output)) => ProbeOutcome::Failure(output),
-        Err(Failure::Errored(output)) => ProbeOutcome::Unknown(output),
-    }
-}
-
 /// Runs a hook; an error says why it failed.
 pub(crate) async fn hook(
     target: &Target<'_>,
@@ -140,7 +92,7 @@ pub(crate) async fn hook(
         run(target, &command, timeout).await
     } else if let Some(action) = &handler.http_get {
         // A hook is delivered by any answer.
-        get::get(target, action, "kube-lifecycle/1.36", timeout)
+        http_get::get(target, action, "kube-lifecycle/1.36", timeout)
             .await
             .map(drop)
     } else if let Some(sleep) = &handler.sleep {

@@ -1,7 +1,7 @@
 //! Waiting until a driver's controller has brought a volume to this node.
 
 use super::Order;
-use crate::pods::PodSeen;
+use crate::context::pod_index::PodSeen;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use trireme_node_lifecycle::drivers::may_mount;
 const LIMIT: Duration = Duration::from_secs(120);
 
 fn name(order: &Order<'_>) -> String {
-    let (volume, node) = (order.volume, &order.agent.config.name);
+    let (volume, node) = (order.volume, &order.manager.context.config.name);
     attachment_name(&volume.driver, &volume.handle, node)
 }
 
@@ -31,9 +31,12 @@ fn is_ending(seen: &PodSeen) -> bool {
 
 /// Waits for the volume; answers what the controller says of it to those who mount it.
 pub(super) async fn wait(order: &Order<'_>) -> Result<BTreeMap<String, String>, String> {
-    let (agent, volume) = (order.agent, order.volume);
+    let (manager, volume) = (order.manager, order.volume);
     let wanted = status_name(&volume.driver, &volume.handle);
-    let (mut told, mut node) = (agent.drivers.told.subscribe(), agent.node.clone());
+    let (mut told, mut node) = (
+        manager.drivers.told.subscribe(),
+        manager.context.node.clone(),
+    );
     let arrived = async {
         let since = match told.wait_for(|told| told.contains_key(&wanted)).await {
             Ok(told) => told.get(&wanted).copied().unwrap_or_default(),
@@ -45,7 +48,7 @@ pub(super) async fn wait(order: &Order<'_>) -> Result<BTreeMap<String, String>, 
         there.await.is_ok()
     };
     let uid = order.pod.metadata.uid.as_deref().unwrap_or_default();
-    let seen = agent.pods.get(uid).map(|handle| handle.seen);
+    let seen = manager.pods.get(uid).map(|handle| handle.seen);
     let ended = async {
         match seen {
             Some(mut seen) => drop(seen.wait_for(is_ending).await),
@@ -77,7 +80,7 @@ pub(super) async fn context(order: &Order<'_>) -> Result<BTreeMap<String, String
     let name = name(order);
     let failed = |cause: String| format!("failed to read VolumeAttachment {name}: {cause}");
     let kind = kinds::VOLUME_ATTACHMENT;
-    let object = order.agent.client.get(kind, "", &name).await;
+    let object = order.manager.context.client.get(kind, "", &name).await;
     let attachment = object
         .map_err(|error| failed(error.to_string()))
         .and_then(|it| VolumeAttachment::read(it).map_err(|error| failed(error.to_string())))?;

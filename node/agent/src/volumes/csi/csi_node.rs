@@ -1,6 +1,6 @@
 //! What the cluster knows of this node's drivers: its CSINode, and marks on its Node for the controllers of drivers.
 
-use crate::agent::Agent;
+use crate::context::NodeContext;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -67,11 +67,11 @@ pub(super) fn shows(node: &Node, said: &Said) -> bool {
 
 /// Writes all of it; nobody else does.
 pub(super) async fn write(
-    agent: &Agent,
+    context: &NodeContext,
     node: &Node,
     said: &Said,
 ) -> Result<(), trireme_client::Error> {
-    let (client, name) = (&agent.client, agent.config.name.as_str());
+    let (client, name) = (&context.client, context.config.name.as_str());
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": node.metadata.uid});
     let mut object = json!({
         "metadata": {"ownerReferences": [owner]},

@@ -1,6 +1,6 @@
 //! Speaking with a driver over its socket, in the messages of the Container Storage Interface.
 
-use crate::plugins::socket::{ANSWER_LIMIT, Socket, answer};
+use crate::plugin_client::{ANSWER_LIMIT, Socket, answer};
 use std::path::Path;
 use std::time::Duration;
 use tonic::transport::Channel;

@@ -2,12 +2,11 @@
 //! claim, and the node has the rest done.
 
 use super::{Order, lock, secrets, staging};
-use crate::agent::Agent;
-use crate::kubelet::called;
-use crate::pods::PodSeen;
-use crate::store::PodDirectory;
+use crate::context::pod_index::PodSeen;
+use crate::host::checkpoint::PodDirectory;
+use crate::host::kubelet_dir::called;
 use crate::volumes::remote::{Entry, Remote};
-use crate::volumes::volumes;
+use crate::volumes::{VolumeManager, volumes};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use serde_json::Value;
 use std::sync::Arc;
@@ -25,9 +24,9 @@ const RETRY_FIRST: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(120);
 
 /// Watches the claims of a pod's mounted volumes, as long as it has them.
-pub(crate) fn watch(agent: &Arc<Agent>, pod: &Pod) {
+pub(crate) fn watch(manager: &Arc<VolumeManager>, pod: &Pod) {
     let uid = pod.metadata.uid.clone().unwrap_or_default();
-    let directory = PodDirectory::new(&agent.config.data, &uid);
+    let directory = PodDirectory::new(&manager.context.config.data, &uid);
     for volume in volumes(pod) {
         let claim = claim_of(pod.metadata.name.as_deref().unwrap_or_default(), volume);
         let entry = Entry::read(&directory, &volume.name).filter(|it| it.record.is_mounted());
@@ -37,9 +36,9 @@ pub(crate) fn watch(agent: &Arc<Agent>, pod: &Pod) {
         if matches!(entry.record.remote, Remote::Driver(_)) {
             let namespace = pod.metadata.namespace.clone().unwrap_or_default();
             let key = (uid.clone(), volume.name.clone());
-            let mut growing = lock(&agent.drivers.growing);
+            let mut growing = lock(&manager.drivers.growing);
             growing.entry(key.clone()).or_insert_with(|| {
-                let task = follow(agent.clone(), key, namespace, claim.into_owned());
+                let task = follow(manager.clone(), key, namespace, claim.into_owned());
                 tokio::spawn(task)
             });
         }
@@ -47,27 +46,32 @@ pub(crate) fn watch(agent: &Arc<Agent>, pod: &Pod) {
 }
 
 /// The pod gives the volume back.
-pub(crate) fn forget(agent: &Agent, uid: &str, volume: &str) {
+pub(crate) fn forget(manager: &VolumeManager, uid: &str, volume: &str) {
     let key = (uid.to_owned(), volume.to_owned());
-    if let Some(task) = lock(&agent.drivers.growing).remove(&key) {
+    if let Some(task) = lock(&manager.drivers.growing).remove(&key) {
         task.abort();
     }
 }
 
 /// The agent ends.
-pub(crate) fn end(agent: &Agent) {
-    let all = std::mem::take(&mut *lock(&agent.drivers.growing));
+pub(crate) fn end(manager: &VolumeManager) {
+    let all = std::mem::take(&mut *lock(&manager.drivers.growing));
     all.into_values().for_each(|task| task.abort());
 }
 
-async fn follow(agent: Arc<Agent>, key: (String, String), namespace: String, claim: String) {
+async fn follow(
+    manager: Arc<VolumeManager>,
+    key: (String, String),
+    namespace: String,
+    claim: String,
+) {
     let options = InformerOptions {
         namespace: Some(namespace),
         field_selector: format!("metadata.name={claim}"),
         ..InformerOptions::default()
     };
     let kind = kinds::PERSISTENT_VOLUME_CLAIM;
-    let (_informer, mut changes) = Informer::start(agent.client.clone(), kind, options);
+    let (_informer, mut changes) = Informer::start(manager.context.client.clone(), kind, options);
     let mut due: Option<Value> = None;
     let mut pause = RETRY_FIRST;
     loop {
@@ -84,26 +88,31 @@ async fn follow(agent: Arc<Agent>, key: (String, String), namespace: String, cla
             },
             () = tokio::time::sleep(pause), if due.is_some() => pause = (pause * 2).min(RETRY_MAX),
         }
-        let (Some(claim), Some(pod)) = (&due, agent.pods.get(&key.0)) else {
+        let (Some(claim), Some(pod)) = (&due, manager.pods.get(&key.0)) else {
             continue;
         };
         let seen = pod.seen.borrow().clone();
-        match grow(&agent, &seen, &key.1, claim).await {
+        match grow(&manager, &seen, &key.1, claim).await {
             Ok(()) => due = None,
             Err(error) => {
                 let message = format!("NodeExpandVolume failed for volume {:?} : {error}", key.1);
                 let record = EventRecord::warning("FileSystemResizeFailed", message, None);
-                agent.events.claim(claim, record.clone());
-                agent.events.pod(&seen.pod, record);
+                manager.context.events.claim(claim, record.clone());
+                manager.context.events.pod(&seen.pod, record);
             }
         }
     }
 }
 
 /// Has the driver enlarge the file system to the volume's capacity, and says so in the claim.
-async fn grow(agent: &Agent, seen: &PodSeen, name: &str, claim: &Value) -> Result<(), String> {
+async fn grow(
+    manager: &VolumeManager,
+    seen: &PodSeen,
+    name: &str,
+    claim: &Value,
+) -> Result<(), String> {
     let uid = seen.pod.metadata.uid.as_deref().unwrap_or_default();
-    let directory = PodDirectory::new(&agent.config.data, uid);
+    let directory = PodDirectory::new(&manager.context.config.data, uid);
     let Some(entry) = Entry::read(&directory, name) else {
         return Ok(());
     };
@@ -111,7 +120,7 @@ async fn grow(agent: &Agent, seen: &PodSeen, name: &str, claim: &Value) -> Resul
         return Ok(());
     };
     let kind = kinds::PERSISTENT_VOLUME;
-    let persistent = agent.client.get(kind, "", &volume.name).await;
+    let persistent = manager.context.client.get(kind, "", &volume.name).await;
     let persistent = persistent.map_err(|error| error.to_string())?;
     let capacity = PersistentVolume::read(persistent)
         .map_err(|error| error.to_string())?
@@ -121,22 +130,22 @@ async fn grow(agent: &Agent, seen: &PodSeen, name: &str, claim: &Value) -> Resul
         .0;
     let bytes = trireme_model::quantity::Quantity::parse(&capacity);
     let bytes = bytes.map_err(|error| error.to_string())?.value();
-    let driver = agent.drivers.get(&volume.driver)?;
+    let driver = manager.drivers.get(&volume.driver)?;
     if driver.able.expands {
         let place = entry.record.remote.place(&directory);
         let order = Order {
-            agent,
+            manager,
             pod: &seen.pod,
             volume,
             declared: None,
             place: &place,
         };
-        let _alone = agent.drivers.alone(volume).await;
+        let _alone = manager.drivers.alone(volume).await;
         if !entry.holds() {
             return Ok(());
         }
-        let node = &agent.config.data;
-        let staging = staging(agent, &driver, volume);
+        let node = &manager.context.config.data;
+        let staging = staging(manager, &driver, volume);
         let request = NodeExpandVolumeRequest {
             volume_id: volume.handle.clone(),
             volume_path: called(node, &place),
@@ -146,13 +155,13 @@ async fn grow(agent: &Agent, seen: &PodSeen, name: &str, claim: &Value) -> Resul
             }),
             staging_target_path: staging.map_or_else(String::new, |path| called(node, &path)),
             volume_capability: Some(order.capability(&driver)),
-            secrets: secrets(agent, volume.expand_secret.as_ref()).await?,
+            secrets: secrets(manager, volume.expand_secret.as_ref()).await?,
         };
         driver.expand(request).await?;
     }
     let (kind, patch) = (kinds::PERSISTENT_VOLUME_CLAIM, grown(claim, &capacity));
     let (namespace, name) = (meta::namespace(claim), meta::name(claim));
-    let client = &agent.client;
+    let client = &manager.context.client;
     match client
         .patch(kind, namespace, name, "status", PatchType::Merge, &patch)
         .await
@@ -163,8 +172,8 @@ async fn grow(agent: &Agent, seen: &PodSeen, name: &str, claim: &Value) -> Resul
                 volume.name
             );
             let record = EventRecord::normal("FileSystemResizeSuccessful", message, None);
-            agent.events.claim(claim, record.clone());
-            agent.events.pod(&seen.pod, record);
+            manager.context.events.claim(claim, record.clone());
+            manager.context.events.pod(&seen.pod, record);
             Ok(())
         }
         // Another version comes by the watch.

@@ -1,25 +1,26 @@
 //! Storage drivers: programs in pods of this node that mount volumes for other pods.
 //!
-//! `plugins` knows them and tells the cluster of them, `driver` speaks with one. Here is what is done for a volume: it is
+//! `registration` knows them and tells the cluster of them, `driver` speaks with one. Here is what is done for a volume: it is
 //! attached to the node by the driver's own controller, staged once, and published to each pod. Drivers may be asked
 //! again for what they have done, so that whoever is not sure asks.
 
 mod attachment;
+mod csi_node;
 mod driver;
-pub(crate) mod growth;
-pub(crate) mod plugins;
-mod published;
-pub(crate) mod renewal;
+pub(crate) mod expand;
+pub(crate) mod registration;
+pub(crate) mod republish;
 
 use super::block;
 use super::ownership::Group;
 use super::remote::{self, Entry, Step};
 use super::{blocking, is_mounted};
-use crate::agent::{Agent, lock};
-use crate::kubelet::called;
-use crate::machine;
-use crate::references::{self, ReferenceKind};
-use crate::token::Tokens;
+use crate::context::object_cache::{self, ReferenceKind};
+use crate::context::token::Tokens;
+use crate::host::kubelet_dir::called;
+use crate::host::machine;
+use crate::host::sync::lock;
+use crate::volumes::VolumeManager;
 use driver::Driver;
 use k8s_openapi::api::core::v1::{Pod, SecretReference, ServiceAccountTokenProjection};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec};
@@ -119,9 +120,17 @@ impl Drivers {
 }
 
 /// What the cluster is told of a driver; nothing where nobody made an object for it.
-pub(super) async fn declared(agent: &Agent, name: &str) -> Result<Option<CSIDriverSpec>, String> {
+pub(super) async fn declared(
+    manager: &VolumeManager,
+    name: &str,
+) -> Result<Option<CSIDriverSpec>, String> {
     let failed = |cause: String| format!("failed to read CSIDriver {name:?}: {cause}");
-    match agent.client.get(kinds::CSI_DRIVER, "", name).await {
+    match manager
+        .context
+        .client
+        .get(kinds::CSI_DRIVER, "", name)
+        .await
+    {
         Ok(object) => match CSIDriver::read(object) {
             Ok(driver) => Ok(Some(driver.spec)),
             Err(error) => Err(failed(error.to_string())),
@@ -132,8 +141,8 @@ pub(super) async fn declared(agent: &Agent, name: &str) -> Result<Option<CSIDriv
 }
 
 /// Where a driver prepares a volume for all pods, if it does.
-fn staging(agent: &Agent, driver: &Driver, volume: &DriverVolume) -> Option<PathBuf> {
-    let node = &agent.config.data;
+fn staging(manager: &VolumeManager, driver: &Driver, volume: &DriverVolume) -> Option<PathBuf> {
+    let node = &manager.context.config.data;
     let place = || match volume.block {
         true => block::staged(node, &volume.name),
         false => {
@@ -147,7 +156,7 @@ fn staging(agent: &Agent, driver: &Driver, volume: &DriverVolume) -> Option<Path
 
 /// What a driver has to know and others must not.
 async fn secrets(
-    agent: &Agent,
+    manager: &VolumeManager,
     reference: Option<&SecretReference>,
 ) -> Result<BTreeMap<String, String>, String> {
     let Some(reference) = reference else {
@@ -155,18 +164,22 @@ async fn secrets(
     };
     let namespace = reference.namespace.as_deref().unwrap_or_default();
     let name = reference.name.as_deref().unwrap_or_default();
-    let secret = agent.client.get(kinds::SECRET, namespace, name).await;
+    let secret = manager
+        .context
+        .client
+        .get(kinds::SECRET, namespace, name)
+        .await;
     let secret = secret.map_err(|error| {
         format!("failed to get secret {namespace}/{name} for the driver: {error}")
     })?;
-    let content = references::content(ReferenceKind::Secret, &secret).into_iter();
+    let content = object_cache::content(ReferenceKind::Secret, &secret).into_iter();
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
     Ok(content.map(|(key, bytes)| (key, text(bytes))).collect())
 }
 
 /// A volume to mount: for whom, and where.
 pub(super) struct Order<'a> {
-    pub agent: &'a Agent,
+    pub manager: &'a VolumeManager,
     pub pod: &'a Pod,
     pub volume: &'a DriverVolume,
     pub declared: Option<&'a CSIDriverSpec>,
@@ -175,16 +188,16 @@ pub(super) struct Order<'a> {
 
 impl Order<'_> {
     pub async fn mount(&self, entry: &mut Entry) -> Result<(), String> {
-        let (agent, volume) = (self.agent, self.volume);
-        let driver = agent.drivers.get(&volume.driver)?;
+        let (manager, volume) = (self.manager, self.volume);
+        let driver = manager.drivers.get(&volume.driver)?;
         let attached = match entry.record.attached {
             true => attachment::wait(self).await?,
             false => BTreeMap::new(),
         };
-        let _alone = agent.drivers.alone(volume).await;
+        let _alone = manager.drivers.alone(volume).await;
         entry.reach(Step::Begun)?;
-        let others = entry.others(&agent.config.data);
-        if let Some(staging) = staging(agent, &driver, volume)
+        let others = entry.others(&manager.context.config.data);
+        if let Some(staging) = staging(manager, &driver, volume)
             && !others.iter().any(|other| other.is_mounted())
         {
             let place = staging.clone();
@@ -192,9 +205,9 @@ impl Order<'_> {
             let request = NodeStageVolumeRequest {
                 volume_id: volume.handle.clone(),
                 publish_context: attached.clone(),
-                staging_target_path: called(&agent.config.data, &staging),
+                staging_target_path: called(&manager.context.config.data, &staging),
                 volume_capability: Some(self.capability(&driver)),
-                secrets: secrets(agent, volume.stage_secret.as_ref()).await?,
+                secrets: secrets(manager, volume.stage_secret.as_ref()).await?,
                 volume_context: volume.attributes.clone(),
             };
             self.patiently(driver.stage(request), || {
@@ -219,12 +232,12 @@ impl Order<'_> {
 
     /// Asks for what is mounted once more, as drivers want it whose volumes' content changes.
     async fn renew(&self, entry: &Entry) -> Result<(), String> {
-        let driver = self.agent.drivers.get(&self.volume.driver)?;
+        let driver = self.manager.drivers.get(&self.volume.driver)?;
         let attached = match entry.record.attached {
             true => attachment::context(self).await?,
             false => BTreeMap::new(),
         };
-        let _alone = self.agent.drivers.alone(self.volume).await;
+        let _alone = self.manager.drivers.alone(self.volume).await;
         match entry.holds() {
             true => self.publish(&driver, attached).await,
             false => Ok(()),
@@ -236,9 +249,9 @@ impl Order<'_> {
         driver: &Driver,
         attached: BTreeMap<String, String>,
     ) -> Result<(), String> {
-        let (agent, volume) = (self.agent, self.volume);
-        let node = &agent.config.data;
-        let mut secrets = secrets(agent, volume.publish_secret.as_ref()).await?;
+        let (manager, volume) = (self.manager, self.volume);
+        let node = &manager.context.config.data;
+        let mut secrets = secrets(manager, volume.publish_secret.as_ref()).await?;
         let mut context = volume.context(self.pod, self.declared);
         if let Some(tokens) = self.tokens().await? {
             let hidden = self
@@ -252,7 +265,7 @@ impl Order<'_> {
         // The last part is the driver's to make.
         let above = self.place.parent().unwrap_or(self.place).to_owned();
         blocking(move || std::fs::create_dir_all(above)).await?;
-        let staging = staging(agent, driver, volume);
+        let staging = staging(manager, driver, volume);
         let request = NodePublishVolumeRequest {
             volume_id: volume.handle.clone(),
             publish_context: attached,
@@ -298,7 +311,7 @@ impl Order<'_> {
                 expiration_seconds: request.expiration_seconds,
                 path: request.audience.clone(),
             };
-            let of = &self.agent.drivers.tokens;
+            let of = &self.manager.drivers.tokens;
             let got = of.get_with_end(self.pod, &self.volume.name, &projection);
             let (token, end) = got.await?;
             let end = trireme_model::meta::timestamp(end);
@@ -324,30 +337,30 @@ impl Order<'_> {
             waiting()
         );
         let record = EventRecord::warning("FailedMount", message, None);
-        self.agent.events.pod(self.pod, record);
+        self.manager.context.events.pod(self.pod, record);
         work.await
     }
 }
 
 /// Has a driver take a pod's volume away, and strikes it out.
 pub(super) async fn unmount(
-    agent: &Agent,
+    manager: &VolumeManager,
     volume: &DriverVolume,
     entry: &Entry,
     place: &Path,
 ) -> Result<(), String> {
-    let driver = match agent.drivers.get(&volume.driver) {
+    let driver = match manager.drivers.get(&volume.driver) {
         Ok(driver) => driver,
         Err(missing) => {
             let is_old = entry.record.boot != machine::boot_id();
-            return match is_old && agent.drivers.since.elapsed() > RETURN_LIMIT {
+            return match is_old && manager.drivers.since.elapsed() > RETURN_LIMIT {
                 true => entry.strike_out(),
                 false => Err(missing),
             };
         }
     };
-    let node = &agent.config.data;
-    let _alone = agent.drivers.alone(volume).await;
+    let node = &manager.context.config.data;
+    let _alone = manager.drivers.alone(volume).await;
     let request = NodeUnpublishVolumeRequest {
         volume_id: volume.handle.clone(),
         target_path: called(node, place),
@@ -358,7 +371,7 @@ pub(super) async fn unmount(
         block::clear(place);
     }
     let others = entry.others(node);
-    if let Some(staging) = staging(agent, &driver, volume)
+    if let Some(staging) = staging(manager, &driver, volume)
         && !others.iter().any(|other| other.step >= Step::Begun)
     {
         let request = NodeUnstageVolumeRequest {

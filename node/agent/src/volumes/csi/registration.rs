@@ -1,9 +1,9 @@
 //! Which storage drivers this node has, and telling the cluster of them.
 
+use super::csi_node::{self, Said};
 use super::driver::Driver;
-use super::published::{self, Said};
 use super::{declared, lock};
-use crate::agent::Agent;
+use crate::volumes::VolumeManager;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(crate) struct Met {
 }
 
 pub(crate) async fn meet(
-    agent: &Agent,
+    manager: &VolumeManager,
     name: &str,
     versions: &[String],
     endpoint: &Path,
@@ -32,7 +32,7 @@ pub(crate) async fn meet(
     }
     let (driver, info) = Driver::meet(endpoint).await?;
     // Nothing that the driver waits for depends on it.
-    let declared = declared(agent, name).await.unwrap_or_default();
+    let declared = declared(manager, name).await.unwrap_or_default();
     let period = declared.and_then(|it| it.node_allocatable_update_period_seconds);
     Ok(Met {
         driver,
@@ -49,25 +49,25 @@ pub(crate) struct Roll {
 }
 
 impl Roll {
-    pub fn come(&mut self, agent: &Agent, name: String, met: Met) {
+    pub fn come(&mut self, manager: &VolumeManager, name: String, met: Met) {
         self.said.insert(name.clone(), met.info);
-        lock(&agent.drivers.known).insert(name, Arc::new(met.driver));
+        lock(&manager.drivers.known).insert(name, Arc::new(met.driver));
     }
 
-    pub fn leave(&mut self, agent: &Agent, name: &str) {
+    pub fn leave(&mut self, manager: &VolumeManager, name: &str) {
         self.said.remove(name);
-        lock(&agent.drivers.known).remove(name);
+        lock(&manager.drivers.known).remove(name);
     }
 
     /// Tells the cluster what it does not know yet. `all_asked`: no socket's answer is still to come.
-    pub async fn publish(&mut self, agent: &Agent, all_asked: bool) {
+    pub async fn publish(&mut self, manager: &VolumeManager, all_asked: bool) {
         // An agent that has just begun does not know yet whom the last one knew.
         let is_sure = self.written.is_some() || all_asked;
-        let node = agent.node.borrow().clone().filter(|_| is_sure);
+        let node = manager.context.node.borrow().clone().filter(|_| is_sure);
         if let Some(node) = node
-            && (self.written.as_ref() != Some(&self.said) || !published::shows(&node, &self.said))
+            && (self.written.as_ref() != Some(&self.said) || !csi_node::shows(&node, &self.said))
         {
-            match published::write(agent, &node, &self.said).await {
+            match csi_node::write(&manager.context, &node, &self.said).await {
                 Ok(()) => self.written = Some(self.said.clone()),
                 Err(error) => tracing::warn!(%error, "the cluster was not told of storage drivers"),
             }

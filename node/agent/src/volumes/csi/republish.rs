@@ -1,9 +1,9 @@
 //! Drivers that want to be asked again for what they have mounted, because its content changes: certificates, say.
 
 use super::{Order, declared};
-use crate::agent::Agent;
-use crate::pods::PodSeen;
-use crate::store::PodDirectory;
+use crate::context::pod_index::PodSeen;
+use crate::host::checkpoint::PodDirectory;
+use crate::volumes::VolumeManager;
 use crate::volumes::remote::{Entry, Remote};
 use futures_util::future::join_all;
 use std::sync::Arc;
@@ -14,15 +14,15 @@ use tokio_util::sync::CancellationToken;
 const PERIOD: Duration = Duration::from_secs(60);
 
 /// Asks once a minute, until `shutdown`.
-pub(crate) async fn keep(agent: Arc<Agent>, shutdown: CancellationToken) {
+pub(crate) async fn keep(manager: Arc<VolumeManager>, shutdown: CancellationToken) {
     loop {
         tokio::select! {
             () = tokio::time::sleep(PERIOD) => {}
             () = shutdown.cancelled() => return,
         }
-        let pods = agent.pods.all().into_iter();
+        let pods = manager.pods.all().into_iter();
         let pods = pods.map(|handle| handle.seen.borrow().clone());
-        let renewed = pods.map(|seen| renew(&agent, seen));
+        let renewed = pods.map(|seen| renew(&manager, seen));
         tokio::select! {
             _ = join_all(renewed) => {}
             () = shutdown.cancelled() => return,
@@ -30,9 +30,9 @@ pub(crate) async fn keep(agent: Arc<Agent>, shutdown: CancellationToken) {
     }
 }
 
-async fn renew(agent: &Agent, seen: PodSeen) {
+async fn renew(manager: &VolumeManager, seen: PodSeen) {
     let uid = seen.pod.metadata.uid.as_deref().unwrap_or_default();
-    let directory = PodDirectory::new(&agent.config.data, uid);
+    let directory = PodDirectory::new(&manager.context.config.data, uid);
     if seen.runtime.termination.is_some() {
         return;
     }
@@ -45,9 +45,9 @@ async fn renew(agent: &Agent, seen: PodSeen) {
         }
         let place = entry.record.remote.place(&directory);
         let renewed = async {
-            let declared = declared(agent, &volume.driver).await?;
+            let declared = declared(manager, &volume.driver).await?;
             let order = Order {
-                agent,
+                manager,
                 pod: &seen.pod,
                 volume,
                 declared: declared.as_ref(),

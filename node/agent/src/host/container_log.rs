@@ -1,0 +1,179 @@
+//! Reads container log files in the CRI format, across rotations.
+
+use jiff::Timestamp;
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+
+/// Read from a file at once.
+pub(crate) const PIECE_BYTES: usize = 64 * 1024;
+
+/// What of the log is wanted.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Wanted {
+    pub follow: bool,
+    pub previous: bool,
+    pub timestamps: bool,
+    pub tail_lines: Option<usize>,
+    pub since: Option<Timestamp>,
+    pub limit_bytes: Option<u64>,
+    /// `Stdout`, `Stderr`; none: both.
+    pub stream: Option<&'static str>,
+}
+
+/// One line of a log file: time, stream, whether it is a whole line, text.
+fn parse_line(line: &[u8]) -> Option<(&[u8], &[u8], bool, &[u8])> {
+    let mut parts = line.splitn(4, |byte| *byte == b' ');
+    let (time, stream, tag) = (parts.next()?, parts.next()?, parts.next()?);
+    let text = parts.next().unwrap_or_default();
+    Some((time, stream, tag != b"P", text))
+}
+
+/// Turns log lines into what the client gets.
+pub(crate) struct Formatter {
+    wanted: Wanted,
+    left: Option<u64>,
+}
+
+impl Formatter {
+    pub fn new(wanted: Wanted) -> Self {
+        Formatter {
+            left: wanted.limit_bytes,
+            wanted,
+        }
+    }
+
+    /// Appends one line; false when the limit is reached.
+    pub fn push(&mut self, line: &[u8], out: &mut Vec<u8>) -> bool {
+        let Some((time, stream, whole, text)) = parse_line(line) else {
+            return true;
+        };
+        if self
+            .wanted
+            .stream
+            .is_some_and(|only| only.as_bytes() != stream)
+        {
+            return true;
+        }
+        if let Some(since) = self.wanted.since {
+            let at = std::str::from_utf8(time)
+                .ok()
+                .and_then(|text| text.parse::<Timestamp>().ok());
+            if at.is_some_and(|at| at < since) {
+                return true;
+            }
+        }
+        let before = out.len();
+        if self.wanted.timestamps {
+            out.extend_from_slice(time);
+            out.push(b' ');
+        }
+        out.extend_from_slice(text);
+        if whole {
+            out.push(b'\n');
+        }
+        if let Some(left) = &mut self.left {
+            let added = (out.len() - before) as u64;
+            if added >= *left {
+                out.truncate(before + usize::try_from(*left).unwrap_or(usize::MAX));
+                *left = 0;
+                return false;
+            }
+            *left -= added;
+        }
+        true
+    }
+}
+
+/// A log's files, the oldest first.
+fn files(path: &Path) -> Vec<PathBuf> {
+    let mut found = VecDeque::from([path.to_path_buf()]);
+    for number in 1.. {
+        let mut name = path.to_path_buf().into_os_string();
+        name.push(format!(".{number}"));
+        let rotated = PathBuf::from(name);
+        if !rotated.exists() {
+            break;
+        }
+        found.push_front(rotated);
+    }
+    found.into()
+}
+
+/// Where the last `lines` lines of a file begin, and how many it has of them.
+fn tail_offset(file: &mut File, lines: usize) -> io::Result<(u64, usize)> {
+    let mut end = file.seek(SeekFrom::End(0))?;
+    let mut found = 0;
+    let mut buffer = vec![0; PIECE_BYTES];
+    let length = end;
+    while end > 0 {
+        let size = end.min(PIECE_BYTES as u64);
+        let start = end - size;
+        file.seek(SeekFrom::Start(start))?;
+        let chunk = &mut buffer[..usize::try_from(size).unwrap_or(PIECE_BYTES)];
+        file.read_exact(chunk)?;
+        for (index, byte) in chunk.iter().enumerate().rev() {
+            let position = start + index as u64;
+            // The newline that ends the file begins no further line.
+            if *byte == b'\n' && position + 1 < length {
+                found += 1;
+                if found == lines {
+                    return Ok((position + 1, lines));
+                }
+            }
+        }
+        end = start;
+    }
+    Ok((0, if length > 0 { found + 1 } else { 0 }))
+}
+
+/// The files to read with the offset at which to begin.
+pub(crate) fn beginning(
+    path: &Path,
+    tail_lines: Option<usize>,
+) -> io::Result<Vec<(PathBuf, File, u64)>> {
+    let mut chosen = VecDeque::new();
+    let mut left = tail_lines;
+    for name in files(path).into_iter().rev() {
+        let mut file = match File::open(&name) {
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) => return Err(error),
+        };
+        let offset = match left {
+            None => 0,
+            Some(0) if chosen.is_empty() => file.seek(SeekFrom::End(0))?,
+            Some(0) => break,
+            Some(lines) => {
+                let (offset, found) = tail_offset(&mut file, lines)?;
+                left = Some(lines - found.min(lines));
+                offset
+            }
+        };
+        file.seek(SeekFrom::Start(offset))?;
+        chosen.push_front((name, file, offset));
+    }
+    Ok(chosen.into())
+}
+
+/// The end of a log as one text, without times: for termination messages.
+pub(crate) fn tail_text(path: &Path, lines: usize, bytes: u64) -> String {
+    let mut out = Vec::new();
+    let mut formatter = Formatter::new(Wanted::default());
+    for (_, mut file, _) in beginning(path, Some(lines)).unwrap_or_default() {
+        let mut content = Vec::new();
+        if file.read_to_end(&mut content).is_err() {
+            break;
+        }
+        for line in content
+            .split(|byte| *byte == b'\n')
+            .filter(|line| !line.is_empty())
+        {
+            formatter.push(line, &mut out);
+        }
+    }
+    let keep = usize::try_from(bytes).unwrap_or(usize::MAX);
+    let start = out.len().saturating_sub(keep);
+    String::from_utf8_lossy(&out[start..]).into_owned()
+}

@@ -1,0 +1,136 @@
+//! IP address management (IPAM): the node's pod CIDRs and the allocation of pod IPs from them.
+
+use super::{NodeNetwork, ipv6};
+use crate::host::checkpoint;
+use crate::host::sync::lock;
+use k8s_openapi::api::core::v1::Node;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+use trireme_network::{Address, AddressPool, Addresses, Cidr};
+
+/// Returns the IPv4 pod CIDR that a previous agent process recorded in `file`.
+pub(crate) fn recorded_range(file: &Path) -> Option<Cidr> {
+    checkpoint::read_json::<String>(file).and_then(|text| text.parse().ok())
+}
+
+impl NodeNetwork {
+    /// The node's own addresses; of the second nobody hears unless the cluster has its family.
+    pub fn addresses(&self) -> Addresses {
+        let first = self.context.config.internal_ip;
+        let has_both = self.ipv6.borrow().is_some() && self.context.config.ipv4_ranges().is_some();
+        let second = self.context.config.second_ip.filter(|_| has_both);
+        Addresses { first, second }
+    }
+
+    /// Whether the node has a range of each family that its pods cannot do without.
+    fn has_ranges(&self) -> bool {
+        (self.range.borrow().is_some() || self.context.config.ipv4_ranges().is_none())
+            && (self.ipv6.borrow().is_some() || self.context.config.internal_ip.is_ipv4())
+    }
+
+    /// Waits until the node has its pod ranges, and answers that of IPv4: none where the cluster has IPv6 alone.
+    pub async fn pod_cidr(&self) -> Option<Cidr> {
+        let (mut range, mut ipv6) = (self.range.subscribe(), self.ipv6.subscribe());
+        while !self.has_ranges() {
+            // `self` owns the senders, so they outlive this wait.
+            tokio::select! {
+                _ = range.changed() => {}
+                _ = ipv6.changed() => {}
+            }
+        }
+        *range.borrow()
+    }
+
+    /// Takes an address of each family for a pod; waits until the node has its ranges.
+    pub async fn allocate(&self, uid: &str) -> Result<Addresses, String> {
+        let range = self.pod_cidr().await;
+        let ipv6 = *self.ipv6.borrow();
+        let Some(range) = range else {
+            let range = ipv6.ok_or("the node has no pod range")?.pods;
+            let mut pool = lock(&self.ipv6_pool);
+            let taken = self.pool_of(&mut pool, range)?.allocate(uid);
+            return Ok(taken.map_err(|error| error.to_string())?.into());
+        };
+        let mut pool = lock(&self.pool);
+        let pool = self.pool_of(&mut pool, range)?;
+        let ipv4 = pool.allocate(uid).map_err(|error| error.to_string())?;
+        let (first, second) = match ipv6.and_then(|ipv6| pool.beside(ipv4, ipv6.pods)) {
+            Some(ipv6) if self.context.config.internal_ip.is_ipv6() => {
+                (ipv6.into(), Some(ipv4.into()))
+            }
+            ipv6 => (ipv4.into(), ipv6.map(Into::into)),
+        };
+        Ok(Addresses { first, second })
+    }
+
+    /// The pool of a range, made from the pods that exist where it is not the one that was kept.
+    fn pool_of<'a, A: Address>(
+        &self,
+        kept: &'a mut Option<AddressPool<A>>,
+        range: Cidr<A>,
+    ) -> Result<&'a mut AddressPool<A>, String> {
+        if let Some(pool) = kept.take_if(|pool| pool.range() == range) {
+            return Ok(kept.insert(pool));
+        }
+        let existing = self.pod_network.list().map_err(|error| error.to_string())?;
+        let taken = existing
+            .into_iter()
+            .filter_map(|a| Some((A::among(&a.address?)?, a.pod_uid)));
+        let pool = AddressPool::new(range, taken).map_err(|error| error.to_string())?;
+        Ok(kept.insert(pool))
+    }
+
+    /// Gives a pod's addresses back.
+    pub fn release(&self, uid: &str) {
+        if let Some(pool) = lock(&self.pool).as_mut() {
+            pool.release(uid);
+        }
+        if let Some(pool) = lock(&self.ipv6_pool).as_mut() {
+            pool.release(uid);
+        }
+    }
+}
+
+/// That of a node's pod ranges, wherever it stands among them.
+fn ipv4_range(node: &Node) -> Option<String> {
+    let spec = node.spec.as_ref()?;
+    let mut all = spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten());
+    all.find(|range| !range.contains(':')).cloned()
+}
+
+/// Keeps the node's pod ranges, on disk too.
+pub(crate) async fn follow_range(
+    network: Arc<NodeNetwork>,
+    file: PathBuf,
+    shutdown: CancellationToken,
+) {
+    let mut node = network.context.node.clone();
+    loop {
+        let now = node.borrow_and_update().clone();
+        if let Some(now) = &now {
+            // First: pods that wait for the range of IPv4 are to have both.
+            ipv6::learn(&network, now).await;
+        }
+        let text = now.and_then(|node| ipv4_range(&node));
+        if let Some(text) = text.filter(|_| network.context.config.ipv4_ranges().is_some()) {
+            match text.parse::<Cidr>() {
+                Ok(cidr) => {
+                    let new = network
+                        .range
+                        .send_if_modified(|range| range.replace(cidr) != Some(cidr));
+                    if new && let Err(error) = checkpoint::write_json(&file, &text) {
+                        tracing::warn!(%error, "the node's pod range was not kept");
+                    }
+                }
+                Err(error) => tracing::warn!(text, %error, "the node's pod range cannot be read"),
+            }
+        }
+        let lacking = (!network.has_ranges()).then_some("the node has no pod address range yet");
+        network.set_network_problem("network", lacking.map(str::to_owned));
+        tokio::select! {
+            changed = node.changed() => if changed.is_err() { return },
+            () = shutdown.cancelled() => return,
+        }
+    }
+}

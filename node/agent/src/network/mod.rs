@@ -1,0 +1,95 @@
+//! Node networking: pod IPs, routes, Services, NetworkPolicy, load balancers and the host firewall.
+
+pub(crate) mod firewall;
+pub(crate) mod ipam;
+pub(crate) mod ipv6;
+pub(crate) mod loadbalancer;
+pub(crate) mod network_policy;
+pub(crate) mod routes;
+pub(crate) mod services;
+
+use crate::context::NodeContext;
+use crate::host::checkpoint::Record;
+use crate::host::sync::lock;
+use ipv6::Ipv6;
+use loadbalancer::Candidates;
+use network_policy::Policies;
+use services::Services;
+use services::host_port::HostPorts;
+use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
+use std::sync::{Arc, Mutex};
+use tokio::sync::watch;
+use trireme_network::{AddressPool, Cidr, PodNetwork};
+
+/// The state that the networking tasks share with each other and with pod workers.
+pub(crate) struct NodeNetwork {
+    context: Arc<NodeContext>,
+    /// Creates and removes the pods' network namespaces.
+    pub pod_network: PodNetwork,
+    pub services: watch::Receiver<Arc<Services>>,
+    /// The host ports of this node's pods.
+    pub host_ports: watch::Sender<HostPorts>,
+    /// The nodes that may announce load balancer addresses.
+    candidates: watch::Sender<Candidates>,
+    pub policies: Policies,
+    /// The IPv4 pool. In a dual-stack cluster, a pod's offset in it also determines its IPv6 address.
+    pool: Mutex<Option<AddressPool>>,
+    /// Used only in IPv6-only clusters.
+    ipv6_pool: Mutex<Option<AddressPool<Ipv6Addr>>>,
+    /// The node's IPv4 pod CIDR, also known while the API server is unreachable.
+    range: watch::Sender<Option<Cidr>>,
+    /// The IPv6 CIDRs, if the cluster has IPv6.
+    ipv6: watch::Sender<Option<Ipv6>>,
+    /// The errors that keep the node from being ready, by component.
+    problems: Mutex<BTreeMap<&'static str, String>>,
+}
+
+impl NodeNetwork {
+    /// Starts from the CIDRs and pods that a previous agent process recorded.
+    pub fn new(
+        context: Arc<NodeContext>,
+        pod_network: PodNetwork,
+        services: watch::Receiver<Arc<Services>>,
+        range: Option<Cidr>,
+        ipv6: Option<Ipv6>,
+        records: &[Record],
+    ) -> Self {
+        NodeNetwork {
+            context,
+            pod_network,
+            services,
+            host_ports: watch::channel(HostPorts::default()).0,
+            candidates: watch::channel(Candidates::default()).0,
+            policies: Policies::new(records),
+            pool: Mutex::new(None),
+            ipv6_pool: Mutex::new(None),
+            range: watch::channel(range).0,
+            ipv6: watch::channel(ipv6).0,
+            problems: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    /// Something that keeps the node from being ready, or that it is over.
+    pub fn set_network_problem(&self, part: &'static str, problem: Option<String>) {
+        let mut problems = lock(&self.problems);
+        let before = problems.clone();
+        match problem {
+            Some(problem) => problems.insert(part, problem),
+            None => problems.remove(part),
+        };
+        if *problems != before {
+            self.context.node_changed.notify_one();
+        }
+    }
+
+    /// Why the node is not ready, if it is not.
+    pub fn network_problem(&self) -> Option<String> {
+        let problems = lock(&self.problems);
+        let all: Vec<String> = problems
+            .iter()
+            .map(|(part, problem)| format!("{part}: {problem}"))
+            .collect();
+        (!all.is_empty()).then(|| all.join("; "))
+    }
+}

@@ -1,0 +1,55 @@
+//! The pod lifecycle: the dispatcher watches the pods bound to this node and runs one worker for each.
+
+mod adopt;
+mod container;
+pub(crate) mod dispatcher;
+mod environment;
+mod execute;
+mod hosts;
+mod manifests;
+mod mirror_pod;
+pub(crate) mod probe;
+mod resize;
+pub(crate) mod running_containers;
+mod signal;
+mod start;
+mod static_pods;
+mod status;
+mod worker;
+
+use crate::context::NodeContext;
+use crate::context::object_cache::References;
+use crate::context::pod_index::PodIndex;
+use crate::context::token::Tokens;
+use crate::devices::DeviceManager;
+use crate::devices::dra::DraManager;
+use crate::images::Images;
+use crate::mesh::ambient::Ambient;
+use crate::network::NodeNetwork;
+use crate::security::userns::PodUsers;
+use crate::volumes::VolumeManager;
+use std::sync::Arc;
+use tokio::sync::{Mutex, Notify, Semaphore};
+use trireme_container::Runtime;
+
+/// The subsystems that pod workers drive, and the state that the workers share.
+pub(crate) struct PodManager {
+    pub context: Arc<NodeContext>,
+    pub pods: Arc<PodIndex>,
+    pub runtime: Runtime,
+    pub network: Arc<NodeNetwork>,
+    pub images: Arc<Images>,
+    pub ambient: Arc<Ambient>,
+    pub device_manager: Arc<DeviceManager>,
+    pub dra: Arc<DraManager>,
+    pub volumes: Arc<VolumeManager>,
+    pub references: References,
+    pub tokens: Tokens,
+    pub users: PodUsers,
+    /// Limits the number of concurrent container starts.
+    pub starts: Semaphore,
+    /// Held while node resources are allocated to a pod, by admission or by a resize.
+    pub room: Mutex<()>,
+    /// Signalled when a pod requests a resize or releases resources.
+    pub room_changed: Notify,
+}

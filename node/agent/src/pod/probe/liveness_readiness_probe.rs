@@ -1,0 +1,56 @@
+//! Runs one liveness, readiness or startup probe.
+
+use super::{Failure, Target, grpc_health, http_get, run, tcp_socket};
+use crate::pod::environment;
+use k8s_openapi::api::core::v1::Probe;
+use std::time::Duration;
+use trireme_node_lifecycle::ProbeOutcome;
+
+/// Probes once.
+pub(crate) async fn probe(target: &Target<'_>, probe: &Probe) -> ProbeOutcome {
+    let seconds = probe
+        .timeout_seconds
+        .and_then(|s| u64::try_from(s).ok())
+        .unwrap_or(1)
+        .max(1);
+    let timeout = Duration::from_secs(seconds);
+    let result = if let Some(exec) = &probe.exec {
+        // It may name the variables whose values stand in the manifest.
+        let variables = target.container.env.iter().flatten();
+        let variables = variables
+            .map(|it| (it.name.clone(), it.value.clone().unwrap_or_default()))
+            .collect();
+        let words = exec.command.iter().flatten();
+        let command: Vec<String> = words
+            .map(|word| environment::expand(word, &variables))
+            .collect();
+        run(target, &command, timeout).await
+    } else if let Some(action) = &probe.http_get {
+        match http_get::get(target, action, "kube-probe/1.36", timeout).await {
+            Ok((200..300, _)) => Ok(()),
+            Ok((300..400, body)) => {
+                return ProbeOutcome::Warning(format!(
+                    "Probe terminated redirects, Response body: {body}"
+                ));
+            }
+            Ok((status, _)) => Err(Failure::Failed(format!(
+                "HTTP probe failed with statuscode: {status}"
+            ))),
+            Err(failure) => Err(failure),
+        }
+    } else if let Some(tcp) = &probe.tcp_socket {
+        tcp_socket(target, tcp, timeout).await
+    } else if let Some(grpc) = &probe.grpc {
+        grpc_health(target, grpc, timeout).await
+    } else {
+        Err(Failure::Errored(format!(
+            "missing probe handler for {}",
+            target.container.name
+        )))
+    };
+    match result {
+        Ok(()) => ProbeOutcome::Success,
+        Err(Failure::Failed(output)) => ProbeOutcome::Failure(output),
+        Err(Failure::Errored(output)) => ProbeOutcome::Unknown(output),
+    }
+}
