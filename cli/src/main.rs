@@ -21,6 +21,7 @@ mod certificates;
 mod connect;
 mod dashboard;
 mod down;
+mod examples;
 mod explain;
 mod hello;
 mod image;
@@ -33,6 +34,8 @@ mod node;
 mod notify;
 mod output;
 mod recover;
+#[cfg(test)]
+mod reference;
 mod secrets;
 mod server;
 mod shell;
@@ -100,7 +103,7 @@ enum Command {
 
 /// Returns the command-line parser.
 fn command() -> clap::Command {
-    local_path::reject_urls(Arguments::command())
+    local_path::reject_urls(examples::attach(Arguments::command()))
 }
 
 fn main() -> ExitCode {
@@ -216,7 +219,9 @@ fn run(command: Command) -> Result<()> {
                 shell::complete(&options, Arguments::command());
                 Ok(())
             }
-            Command::Manual(options) => shell::describe(&options, Arguments::command()),
+            Command::Manual(options) => {
+                shell::describe(&options, examples::attach(Arguments::command()))
+            }
         };
         for task in [signals, giving_back].into_iter().flatten() {
             task.abort();

@@ -12,18 +12,18 @@ pub struct Options {
     #[arg(long, default_value = "/var/lib/trireme/server")]
     data: PathBuf,
     /// Do it: no majority of the servers will ever come back
-    #[arg(long)]
-    others_are_lost: bool,
+    #[arg(long, alias = "others-are-lost")]
+    force_new_cluster: bool,
     /// Use the store even if its write-ahead log is damaged, discarding all writes from the damage on. Only for a cluster
     /// with no intact store and no recent backup
-    #[arg(long, requires = "others_are_lost")]
+    #[arg(long, requires = "force_new_cluster")]
     accept_data_loss: bool,
 }
 
 /// Without its flag it only looks, so that of several survivors the one that knows most can be chosen.
 pub fn run(options: &Options) -> Result<()> {
     let data = options.data.display();
-    let (identity, found) = match options.others_are_lost {
+    let (identity, found) = match options.force_new_cluster {
         true => recover(&options.data, options.accept_data_loss)?,
         false => survivor(&options.data)?,
     };
@@ -40,7 +40,7 @@ pub fn run(options: &Options) -> Result<()> {
         members.join(", "),
         found.revision,
     );
-    if options.others_are_lost {
+    if options.force_new_cluster {
         println!(
             "It is the only server of its cluster now: start it as before. The others enter again with empty data directories \
              and --join; `trireme token --data {data}` prints the token."
@@ -48,7 +48,7 @@ pub fn run(options: &Options) -> Result<()> {
     } else {
         println!(
             "Nothing was changed. Where no majority of the servers can ever come back, take the one with the highest revision, \
-             keep a copy of its data directory, and run: trireme recover --data {data} --others-are-lost"
+             keep a copy of its data directory, and run: trireme recover --data {data} --force-new-cluster"
         );
     }
     Ok(())

@@ -61,15 +61,15 @@ pub struct Options {
     #[arg(long, default_value_t = Timing::default().election_min_ms)]
     election_ms: u64,
     /// Seconds that what was overwritten stays readable, for watches that resume and lists in pages
-    #[arg(long, env = "TRIREME_HISTORY_SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..))]
-    history_seconds: u64,
+    #[arg(long, alias = "history-seconds", value_name = "SECONDS", env = "TRIREME_HISTORY_SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..))]
+    history_retention_seconds: u64,
     /// Seconds that all servers must have run a newer release before they use what only it can read: until then each of
     /// them can go back
-    #[arg(long, env = "TRIREME_RAISE_SECONDS", default_value_t = Timing::default().raise_ms / 1000)]
-    raise_seconds: u64,
+    #[arg(long, alias = "raise-seconds", value_name = "SECONDS", env = "TRIREME_RAISE_SECONDS", default_value_t = Timing::default().raise_ms / 1000)]
+    upgrade_finalize_seconds: u64,
     /// Seconds that certificates last which this server issues; each is renewed after two thirds of that
-    #[arg(long, env = "TRIREME_CERTIFICATE_SECONDS", default_value_t = CERTIFICATE_LIFETIME.as_secs(), value_parser = clap::value_parser!(u64).range(15..))]
-    certificate_seconds: u64,
+    #[arg(long, alias = "certificate-seconds", value_name = "SECONDS", env = "TRIREME_CERTIFICATE_SECONDS", default_value_t = CERTIFICATE_LIFETIME.as_secs(), value_parser = clap::value_parser!(u64).range(15..))]
+    certificate_ttl_seconds: u64,
     /// Local directory for scheduled backups; each server writes its own. URLs are not supported
     #[arg(long, env = "TRIREME_BACKUP_DIRECTORY")]
     backup_directory: Option<PathBuf>,
@@ -133,11 +133,11 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             heartbeat_ms: options.heartbeat_ms,
             election_min_ms: options.election_ms,
             election_max_ms: options.election_ms * 5 / 3,
-            raise_ms: options.raise_seconds.saturating_mul(1000),
+            raise_ms: options.upgrade_finalize_seconds.saturating_mul(1000),
             ..Timing::default()
         },
-        history: Duration::from_secs(options.history_seconds),
-        certificate_lifetime: Duration::from_secs(options.certificate_seconds),
+        history: Duration::from_secs(options.history_retention_seconds),
+        certificate_lifetime: Duration::from_secs(options.certificate_ttl_seconds),
         backups: options.backup_directory.map(|directory| Schedule {
             directory,
             every: Duration::from_secs(60 * options.backup_minutes),

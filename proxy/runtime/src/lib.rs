@@ -58,7 +58,7 @@ pub use admin::{Control, Scope, answer};
 pub use body::{Body, Response};
 pub use drain::Drain;
 pub use memory::Allocator;
-pub use program::{main, main_by_name, without_huge_pages};
+pub use program::{USAGE, main, main_by_name, without_huge_pages};
 pub use shared::Shared;
 pub use tls::Secret;
 pub use worker::Worker;

@@ -31,29 +31,40 @@ use crate::telemetry::istio::Peer;
 use crate::worker::Worker;
 use crate::{admin, ask, node_proxy, xds};
 
-const USAGE: &str = "usage: trireme-proxy [proxy] sidecar|router|static FILE|node DIRECTORY
-  sidecar    beside a workload; who and where it is comes from the environment (POD_NAME, POD_NAMESPACE,
-             INSTANCE_IP, SERVICE_ACCOUNT, DISCOVERY_ADDRESS, ISTIO_META_*), as Istio's injection sets it
-  router     the same, as a gateway
-  static     serves a configuration from a file: an envoy.service.discovery.v3.DiscoveryResponse, encoded
-  node       serves a node's pods that have no sidecar, as its agent says in the directory; it has no options
-options:
-  --concurrency N       workers (default 1, or PROXY_CONCURRENCY)
-  --admin ADDRESS       administration (default 127.0.0.1:15000; `none` has none)
-  --status ADDRESS      /healthz/ready (default 0.0.0.0:15021)
-  --metrics ADDRESS     /stats/prometheus (default 0.0.0.0:15090)
-  --agent ADDRESS       both, and POST /quitquitquit from this machine (default 0.0.0.0:15020; static: none)
-  --discovery A,B       servers of the control plane as host:port (default DISCOVERY_ADDRESS)
-  --state-file FILE     keeps the cluster's current servers across restarts (default: a file in
-                        ~/.local/state/trireme, or `none` in a pod)
-  --authorities FILE    who signs their certificates (default /var/run/secrets/istio/root-cert.pem;
-                        `none` speaks in the clear)
-  --token FILE          our token (default /var/run/secrets/tokens/istio-token)
-  --workload-api FILE   the socket of SPIFFE's Workload API, served if its directory exists
-                        (default /var/run/secrets/workload-spiffe-uds/socket)
-  (OUTPUT_CERTS: a directory for cert-chain.pem and root-cert.pem)
-  (PROXY_LOG: error, warn, info, debug or trace)
-  --drain SECONDS       how long connections may finish at the end (default 5, or TERMINATION_DRAIN_DURATION_SECONDS)";
+/// The text of `trireme-proxy --help`.
+pub const USAGE: &str = "usage: trireme-proxy [proxy] sidecar|router|static FILE|node DIRECTORY [OPTIONS]
+
+Modes:
+  sidecar    Run as a workload's sidecar. Reads its identity from the variables that sidecar injection
+             sets: POD_NAME, POD_NAMESPACE, INSTANCE_IP, SERVICE_ACCOUNT, DISCOVERY_ADDRESS, ISTIO_META_*
+  router     Run as a gateway. Reads the same variables as a sidecar
+  static     Serve the configuration in FILE, a protobuf-encoded envoy.service.discovery.v3.DiscoveryResponse
+  node       Run as the ambient node proxy for the pods that the node agent enrolls in DIRECTORY. Takes no options
+
+Options:
+  --concurrency N       Number of worker threads [default: PROXY_CONCURRENCY, or 1]
+  --admin ADDRESS       Address of the admin interface, or `none` [default: 127.0.0.1:15000]
+  --status ADDRESS      Address for /healthz/ready [default: 0.0.0.0:15021]
+  --metrics ADDRESS     Address for /stats/prometheus [default: 0.0.0.0:15090]
+  --agent ADDRESS       Address for both of those paths and for POST /quitquitquit from localhost
+                        [default: 0.0.0.0:15020; `none` in static mode]
+  --discovery A,B       Control plane servers, as host:port [default: DISCOVERY_ADDRESS]
+  --state-file FILE     File that persists the list of servers across restarts
+                        [default: a file in ~/.local/state/trireme; `none` in a pod]
+  --ca-file FILE        CA bundle that verifies the servers, or `none` for plaintext
+                        [default: /var/run/secrets/istio/root-cert.pem]
+  --token FILE          Token that authenticates this proxy [default: /var/run/secrets/tokens/istio-token]
+  --workload-api FILE   Socket for the SPIFFE Workload API, served if its directory exists
+                        [default: /var/run/secrets/workload-spiffe-uds/socket]
+  --drain SECONDS       Time that open connections get to finish during graceful shutdown
+                        [default: TERMINATION_DRAIN_DURATION_SECONDS, or 5]
+
+Environment:
+  OUTPUT_CERTS          Directory to which the proxy writes cert-chain.pem and root-cert.pem
+  PROXY_LOG             Log level: error, warn, info, debug or trace
+
+Example:
+  trireme-proxy static config.pb --concurrency 2 --admin 127.0.0.1:15000";
 
 /// Workers beyond this are a mistake.
 const MAX_CONCURRENCY: usize = 64;
@@ -157,7 +168,8 @@ fn options(args: impl IntoIterator<Item = String>) -> anyhow::Result<Options> {
             "--agent" => found.agent = address(&value)?,
             "--discovery" => found.discovery = Some(value),
             "--state-file" => found.state_file = Some(value.into()),
-            "--authorities" => {
+            // `--authorities` is the released name.
+            "--ca-file" | "--authorities" => {
                 found.authorities =
                     Some(value.into()).filter(|file: &PathBuf| file.as_os_str() != "none")
             }
