@@ -298,7 +298,9 @@ fn store(random: &mut ChaCha8Rng, tally: &mut Tally) {
         batched.write(mutations);
         tally.commands += batch;
     }
-    let compared = naive.compare(&view, b"a", b"z");
+    let compared = naive
+        .compare(&view, b"a", b"z")
+        .map_err(|error| error.to_string());
     tally.hold("the store is what its model is", compared);
     let same = view == batched;
     let same = same.then_some(()).ok_or("the stores differ".to_owned());
@@ -367,7 +369,8 @@ impl Rollout {
             let kept = bounds
                 .map(|(app, bounds)| within_bounds(world, app, *bounds))
                 .chain([bound_once(world), not_overcommitted(world)])
-                .collect::<Result<(), String>>();
+                .collect::<Result<(), _>>()
+                .map_err(|error| error.to_string());
             if broken.is_ok() {
                 *broken = kept;
             }
@@ -422,7 +425,9 @@ fn scheduling(random: &mut ChaCha8Rng, tally: &mut Tally) {
     let mut broken = Ok(());
     let check = |world: &World, broken: &mut Result<(), String>| {
         if broken.is_ok() {
-            *broken = bound_once(world).and_then(|()| not_overcommitted(world));
+            *broken = bound_once(world)
+                .and_then(|()| not_overcommitted(world))
+                .map_err(|error| error.to_string());
         }
     };
     for number in 0..random.random_range(1..40) {

@@ -17,7 +17,7 @@ use trireme_container::{
     ContainerError, ContainerSpec, Limits, LogSpec, Mount, MountSource, PodSandbox, Qos, Runtime,
     RuntimeConfig, SandboxSpec, Seccomp, User,
 };
-use trireme_image::{OwnDirectory, Progress, Ran, RunOrder, Workshop};
+use trireme_image::{OwnDirectory, Progress, Ran, RunError, RunOrder, Workshop};
 
 use super::uplink::{self, Uplink};
 use crate::down::remove_empty_parents;
@@ -269,11 +269,11 @@ impl Workshop for Containers {
     fn run(
         &self,
         order: RunOrder,
-    ) -> Pin<Box<dyn Future<Output = Result<Ran, String>> + Send + '_>> {
+    ) -> Pin<Box<dyn Future<Output = Result<Ran, RunError>> + Send + '_>> {
         Box::pin(async move {
             self.busy.store(true, Ordering::Relaxed);
             let ran = async { self.run_in(self.kit().await?, order).await };
-            let ran = ran.await.map_err(|error| format!("{error:#}"));
+            let ran = ran.await.map_err(|error| RunError(format!("{error:#}")));
             self.busy.store(false, Ordering::Relaxed);
             ran
         })

@@ -19,10 +19,10 @@ mod validating;
 
 pub use crate::cel::{Asked, Authority};
 pub use condition::{Conditions, Match};
-pub use constraints::{Constraints, Request};
+pub use constraints::{Constraints, InvalidSelector, Request};
 pub use evaluate::Data;
 pub(crate) use expression::{Known, VariableTypes, Wanted, compile};
-pub use mutating::Mutating;
+pub use mutating::{Mutating, MutationError};
 pub use types::check_types;
 pub use validating::{Judgement, Refusal, Validating};
 

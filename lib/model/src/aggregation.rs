@@ -42,6 +42,17 @@ pub struct Verdict {
     pub message: String,
 }
 
+/// The reason that a request to an aggregated API server failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    #[error("{host} is not there")]
+    Unavailable { host: String },
+    #[error("{0}")]
+    Failed(String),
+    #[error("the answer is not JSON: {0}")]
+    InvalidJson(String),
+}
+
 impl Verdict {
     /// The program's own.
     pub fn local() -> Verdict {
@@ -53,14 +64,14 @@ impl Verdict {
     }
 
     /// Of a server that was asked.
-    pub fn asked(answer: Result<(), String>) -> Verdict {
+    pub fn asked(answer: Result<(), impl std::fmt::Display>) -> Verdict {
         match answer {
             Ok(()) => Verdict {
                 status: "True",
                 reason: "Passed",
                 message: "all checks passed".to_owned(),
             },
-            Err(why) => Verdict::unavailable("FailedDiscoveryCheck", why),
+            Err(why) => Verdict::unavailable("FailedDiscoveryCheck", why.to_string()),
         }
     }
 

@@ -200,7 +200,7 @@ pub fn apply_subresource(
 }
 
 /// What a configuration makes of an object when nobody is to own what it sets, as policies change objects.
-pub fn merged(kind: &Kind, live: &Value, applied: &Value) -> Result<Value, String> {
+pub(crate) fn merged(kind: &Kind, live: &Value, applied: &Value) -> Result<Value, String> {
     let root = Some(Shape::Map(shape::root(kind)));
     let mut atomic = Vec::new();
     wholes(applied, root, "", &mut atomic);

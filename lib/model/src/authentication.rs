@@ -10,6 +10,8 @@ mod mapping;
 use crate::cel::Program;
 use crate::kinds::Errors;
 
+pub use mapping::ClaimError;
+
 /// Groups and versions of the file.
 const VERSIONS: [&str; 2] = [
     "apiserver.config.k8s.io/v1",
@@ -93,19 +95,31 @@ pub struct User {
     pub extra: Vec<(String, Vec<String>)>,
 }
 
+/// An AuthenticationConfiguration cannot be parsed or fails validation.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", .errors.join("; "))]
+pub struct InvalidConfiguration {
+    /// One message for each invalid field.
+    pub errors: Vec<String>,
+}
+
 impl Configuration {
     /// Reads a file, in YAML or JSON. `own` is the issuer of the cluster's own tokens, whom it cannot name.
     ///
     /// # Errors
     /// All that is wrong with it, each with its field.
-    pub fn parse(text: &str, own: &str) -> Result<Configuration, Vec<String>> {
+    pub fn parse(text: &str, own: &str) -> Result<Configuration, InvalidConfiguration> {
         let file: file::File =
-            trireme_yaml::from_str(text).map_err(|error| vec![error.to_string()])?;
+            trireme_yaml::from_str(text).map_err(|error| InvalidConfiguration {
+                errors: vec![error.to_string()],
+            })?;
         let mut errors = Errors::new();
         let configuration = check::configuration(file, own, &mut errors);
         match errors.is_empty() {
             true => Ok(configuration),
-            false => Err(errors.iter().map(ToString::to_string).collect()),
+            false => Err(InvalidConfiguration {
+                errors: errors.iter().map(ToString::to_string).collect(),
+            }),
         }
     }
 }

@@ -62,28 +62,39 @@ pub fn zone(name: &str) -> Option<TimeZone> {
     ZONES.get_or_init(TimeZoneDatabase::bundled).get(name).ok()
 }
 
+/// The reason that a cron schedule is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ScheduleError {
+    #[error("{0:?} is no duration such as 1h30m")]
+    InvalidDuration(String),
+    #[error("unrecognized descriptor: {0}")]
+    UnknownDescriptor(String),
+    #[error("expected exactly 5 fields, found {}: [{}]", .0.len(), .0.join(" "))]
+    FieldCount(Vec<String>),
+    #[error("{0}")]
+    InvalidField(String),
+}
+
 impl Schedule {
-    pub fn parse(text: &str) -> Result<Schedule, String> {
+    pub fn parse(text: &str) -> Result<Schedule, ScheduleError> {
         if let Some(period) = text.strip_prefix("@every ") {
             let period: SignedDuration = period
                 .trim()
                 .parse()
-                .map_err(|_| format!("{period:?} is no duration such as 1h30m"))?;
+                .map_err(|_| ScheduleError::InvalidDuration(period.to_owned()))?;
             let whole = SignedDuration::from_secs(period.as_secs().max(1));
             return Ok(Schedule::Every(whole));
         }
         if text.starts_with('@') {
             let known = NICKNAMES.iter().find(|(name, _)| *name == text);
-            let (_, fields) = known.ok_or_else(|| format!("unrecognized descriptor: {text}"))?;
+            let (_, fields) =
+                known.ok_or_else(|| ScheduleError::UnknownDescriptor(text.to_owned()))?;
             return Schedule::parse(fields);
         }
         let fields: Vec<&str> = text.split_whitespace().collect();
         let &[minutes, hours, days, months, weekdays] = fields.as_slice() else {
-            return Err(format!(
-                "expected exactly 5 fields, found {}: [{}]",
-                fields.len(),
-                fields.join(" ")
-            ));
+            let fields = fields.into_iter().map(str::to_owned).collect();
+            return Err(ScheduleError::FieldCount(fields));
         };
         let (days, any_day) = field(days, &bounds(1, 31, &[]))?;
         let (weekdays, any_weekday) = field(weekdays, &bounds(0, 6, &WEEKDAYS))?;
@@ -153,11 +164,11 @@ fn has(set: u64, value: i8) -> bool {
 }
 
 /// The values of a field, and whether it is a star.
-fn field(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
+fn field(text: &str, bounds: &Bounds) -> Result<(u64, bool), ScheduleError> {
     let mut set = 0;
     let mut is_free = false;
     for part in text.split(',').filter(|part| !part.is_empty()) {
-        let (found, free) = range(part, bounds)?;
+        let (found, free) = range(part, bounds).map_err(ScheduleError::InvalidField)?;
         set |= found;
         is_free |= free;
     }
@@ -336,7 +347,7 @@ mod tests {
             ("@noon", "unrecognized descriptor"),
             ("@every soon", "no duration"),
         ] {
-            let error = Schedule::parse(text).unwrap_err();
+            let error = Schedule::parse(text).unwrap_err().to_string();
             assert!(error.contains(said), "{text}: {error}");
         }
     }

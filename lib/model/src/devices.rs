@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 use serde_json::Value;
 
-pub use selector::{Selector, Traits};
+pub use selector::{Selector, SelectorError, Traits};
 
 use crate::meta;
 use crate::validate::{items, text};

@@ -6,23 +6,37 @@ use std::fmt;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes(Vec<(i64, i64)>);
 
+/// The reason that a list of indexes is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IndexesError {
+    #[error("{0:?} is not an index")]
+    NotAnIndex(String),
+    #[error("{0:?} is not in increasing order")]
+    OutOfOrder(String),
+    #[error("{index} is beyond the last index, {last}")]
+    OutOfRange { index: i64, last: i64 },
+}
+
 impl Indexes {
     /// Reads a text whose indexes have to lie below `limit`, in order, and says what is wrong with it.
-    pub fn parse(text: &str, limit: i64) -> Result<Indexes, String> {
+    pub fn parse(text: &str, limit: i64) -> Result<Indexes, IndexesError> {
         let mut found = Indexes::default();
         let mut last = -1;
         for part in text.split(',').filter(|_| !text.is_empty()) {
             let (first, end) = part.split_once('-').unwrap_or((part, part));
             let number = |text: &str| {
                 text.parse::<i64>()
-                    .map_err(|_| format!("{text:?} is not an index"))
+                    .map_err(|_| IndexesError::NotAnIndex(text.to_owned()))
             };
             let (first, end) = (number(first)?, number(end)?);
             if first <= last || end < first {
-                return Err(format!("{part:?} is not in increasing order"));
+                return Err(IndexesError::OutOfOrder(part.to_owned()));
             }
             if end >= limit {
-                return Err(format!("{end} is beyond the last index, {}", limit - 1));
+                return Err(IndexesError::OutOfRange {
+                    index: end,
+                    last: limit - 1,
+                });
             }
             found.add(first, end);
             last = end;
@@ -129,7 +143,7 @@ mod tests {
             ("5-3", "\"5-3\" is not in increasing order"),
             ("1-9", "9 is beyond the last index, 4"),
         ] {
-            assert_eq!(Indexes::parse(text, 5), Err(fault.to_owned()));
+            assert_eq!(Indexes::parse(text, 5).unwrap_err().to_string(), fault);
         }
         assert_eq!(Indexes::parse("", 5), Ok(Indexes::default()));
     }

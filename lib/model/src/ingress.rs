@@ -81,7 +81,7 @@ impl<'a> Annotations<'a> {
 
     /// What becomes of a path, or why it is no expression. Of a path that is one, a request's needs to have no more than
     /// the beginning, in any case; `is_exact` says that it is none.
-    pub fn location(&self, path: &str, is_exact: bool) -> Result<Location, String> {
+    pub fn location(&self, path: &str, is_exact: bool) -> Result<Location, InvalidPath> {
         let is_expression = !is_exact && (self.use_regex || self.rewrite_target.contains('$'));
         let (expression, groups) = match is_expression {
             true => {
@@ -104,7 +104,12 @@ impl<'a> Annotations<'a> {
     }
 }
 
-fn compiled(expression: &str) -> Result<Regex, String> {
+/// An Ingress path is not a valid regular expression.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidPath(String);
+
+fn compiled(expression: &str) -> Result<Regex, InvalidPath> {
     let built = RegexBuilder::new(expression)
         .size_limit(EXPRESSION_MAX_BYTES)
         .build();
@@ -112,7 +117,7 @@ fn compiled(expression: &str) -> Result<Regex, String> {
         let text = error.to_string();
         // The lines before the last show the place.
         let last = text.lines().last().unwrap_or_default();
-        last.trim_start_matches("error: ").to_owned()
+        InvalidPath(last.trim_start_matches("error: ").to_owned())
     })
 }
 

@@ -238,20 +238,27 @@ pub fn wanted_pool(service: &Service) -> Option<&str> {
     annotation(service, &POOL)
 }
 
+/// The reason that the load balancer addresses requested by a Service are invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AddressRequestError {
+    #[error("annotation {} and spec.loadBalancerIP both name an address: leave one out", ADDRESSES[0])]
+    Conflict,
+    #[error("{field}: {address:?} is not an IP address")]
+    InvalidAddress {
+        field: &'static str,
+        address: String,
+    },
+}
+
 /// The addresses that a Service asks for by name; the error says what is wrong with them.
-pub fn wanted_addresses(service: &Service) -> Result<Vec<IpAddr>, String> {
+pub fn wanted_addresses(service: &Service) -> Result<Vec<IpAddr>, AddressRequestError> {
     let spec = service.spec.as_ref();
     let field = spec.and_then(|spec| spec.load_balancer_ip.as_deref());
     let field = field.filter(|text| !text.is_empty());
     let asked = annotation(service, &ADDRESSES);
     let (name, text) = match (asked, field) {
         (None, None) => return Ok(Vec::new()),
-        (Some(_), Some(_)) => {
-            return Err(format!(
-                "annotation {} and spec.loadBalancerIP both name an address: leave one out",
-                ADDRESSES[0]
-            ));
-        }
+        (Some(_), Some(_)) => return Err(AddressRequestError::Conflict),
         (Some(text), None) => (ADDRESSES[0], text),
         (None, Some(text)) => ("spec.loadBalancerIP", text),
     };
@@ -259,7 +266,10 @@ pub fn wanted_addresses(service: &Service) -> Result<Vec<IpAddr>, String> {
         let address = address.trim();
         address
             .parse()
-            .map_err(|_| format!("{name}: {address:?} is not an IP address"))
+            .map_err(|_| AddressRequestError::InvalidAddress {
+                field: name,
+                address: address.to_owned(),
+            })
     });
     addresses.collect()
 }

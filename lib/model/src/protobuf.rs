@@ -21,29 +21,39 @@ const MAGIC: &[u8; 4] = b"k8s\0";
 /// JSON is read.
 const DEPTH_MAX: usize = 128;
 
+/// The reason that an object cannot be decoded from or encoded as protobuf.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    #[error("provided data does not appear to be a protobuf message")]
+    NotAnEnvelope,
+    #[error("no kind {kind:?} is registered for version {api_version:?}")]
+    UnknownKind { api_version: String, kind: String },
+    #[error("{0}")]
+    Malformed(String),
+}
+
 /// Whether the bytes start as an envelope does.
 pub fn is_envelope(bytes: &[u8]) -> bool {
     bytes.starts_with(MAGIC)
 }
 
 /// Decodes an envelope into the JSON object, with its apiVersion and kind.
-pub fn decode(bytes: &[u8]) -> Result<Value, String> {
-    let body = bytes
-        .strip_prefix(MAGIC)
-        .ok_or("provided data does not appear to be a protobuf message")?;
-    let envelope = Envelope::read(body)?;
+pub fn decode(bytes: &[u8]) -> Result<Value, Error> {
+    let body = bytes.strip_prefix(MAGIC).ok_or(Error::NotAnEnvelope)?;
+    let envelope = Envelope::read(body).map_err(Error::Malformed)?;
     if envelope.content_type.starts_with("application/json") {
-        return serde_json::from_slice(envelope.raw).map_err(|error| error.to_string());
+        return serde_json::from_slice(envelope.raw)
+            .map_err(|error| Error::Malformed(error.to_string()));
     }
-    let unknown = || {
-        format!(
-            "no kind {:?} is registered for version {:?}",
-            envelope.kind, envelope.api_version
-        )
+    let unknown = || Error::UnknownKind {
+        api_version: envelope.api_version.clone(),
+        kind: envelope.kind.clone(),
     };
     let mut object = match find(&envelope.api_version, &envelope.kind).ok_or_else(unknown)? {
-        Found::Object(index) => decode::message(index, envelope.raw, DEPTH_MAX)?,
-        Found::List(index) => decode::list(index, envelope.raw)?,
+        Found::Object(index) => {
+            decode::message(index, envelope.raw, DEPTH_MAX).map_err(Error::Malformed)?
+        }
+        Found::List(index) => decode::list(index, envelope.raw).map_err(Error::Malformed)?,
     };
     object.insert("apiVersion".to_owned(), envelope.api_version.into());
     object.insert("kind".to_owned(), envelope.kind.into());
@@ -51,17 +61,18 @@ pub fn decode(bytes: &[u8]) -> Result<Value, String> {
 }
 
 /// Encodes an object or list of a kind that [`decode`] knows.
-pub fn encode(object: &Value) -> Result<Vec<u8>, String> {
+pub fn encode(object: &Value) -> Result<Vec<u8>, Error> {
     let (api_version, kind) = (crate::meta::api_version(object), crate::meta::kind(object));
     let empty = Map::new();
     let map = object.as_object().unwrap_or(&empty);
     let raw = match find(api_version, kind) {
-        Some(Found::Object(index)) => encode::message(index, map)?,
-        Some(Found::List(index)) => encode::list(index, map)?,
+        Some(Found::Object(index)) => encode::message(index, map).map_err(Error::Malformed)?,
+        Some(Found::List(index)) => encode::list(index, map).map_err(Error::Malformed)?,
         None => {
-            return Err(format!(
-                "no kind {kind:?} is registered for version {api_version:?}"
-            ));
+            return Err(Error::UnknownKind {
+                api_version: api_version.to_owned(),
+                kind: kind.to_owned(),
+            });
         }
     };
     let mut meta = Vec::new();
@@ -76,7 +87,7 @@ pub fn encode(object: &Value) -> Result<Vec<u8>, String> {
 }
 
 /// Encodes an event of a watch, behind the four bytes of its length.
-pub fn encode_event(event: &Value) -> Result<Vec<u8>, String> {
+pub fn encode_event(event: &Value) -> Result<Vec<u8>, Error> {
     let (mut object, mut message) = (Vec::new(), Vec::new());
     wire::put_bytes(&mut object, 1, &encode(&event["object"])?);
     wire::put_bytes(
@@ -85,7 +96,8 @@ pub fn encode_event(event: &Value) -> Result<Vec<u8>, String> {
         event["type"].as_str().unwrap_or("").as_bytes(),
     );
     wire::put_bytes(&mut message, 2, &object);
-    let length = u32::try_from(message.len()).map_err(|error| error.to_string())?;
+    let length =
+        u32::try_from(message.len()).map_err(|error| Error::Malformed(error.to_string()))?;
     Ok([length.to_be_bytes().as_slice(), message.as_slice()].concat())
 }
 

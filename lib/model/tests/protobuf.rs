@@ -357,6 +357,7 @@ fn damaged_bytes_are_errors_and_never_more() {
     assert!(
         protobuf::decode(&envelope("v1", "Unheard", &pod()))
             .unwrap_err()
+            .to_string()
             .contains("no kind \"Unheard\"")
     );
 }

@@ -22,32 +22,42 @@ const SIZE_MAX: usize = 1024 * 1024;
 /// admits objects for proxies goes by the same limit.
 pub const PROXY_SIZE_MAX: usize = 256 * 1024;
 
+/// The reason that a pattern does not compile.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    #[error("error parsing regexp: its {bytes} bytes exceed the limit of {MAX_PATTERN_BYTES}")]
+    TooLong { bytes: usize },
+    #[error(
+        "error parsing regexp: too many Unicode or case-insensitive classes: their cost of {cost} exceeds the limit of \
+         {MAX_CLASS_COST}"
+    )]
+    TooManyClasses { cost: u64 },
+    #[error("error parsing regexp: {reason}: `{pattern}`")]
+    Invalid { pattern: String, reason: String },
+}
+
 /// Compiles a pattern. The error is one line.
-pub fn compile(pattern: &str) -> Result<Regex, String> {
+pub fn compile(pattern: &str) -> Result<Regex, Error> {
     compile_within(pattern, SIZE_MAX)
 }
 
 /// The pattern for the whole of a text, as a proxy has it.
-pub fn compile_whole(pattern: &str) -> Result<Regex, String> {
+pub fn compile_whole(pattern: &str) -> Result<Regex, Error> {
     // What is wrong is told of the pattern as it was written.
     compile_within(pattern, PROXY_SIZE_MAX)?;
     compile_within(&format!(r"\A(?:{pattern})\z"), PROXY_SIZE_MAX)
 }
 
 /// The same, with at most so many bytes when compiled.
-pub fn compile_within(pattern: &str, size_max: usize) -> Result<Regex, String> {
+pub fn compile_within(pattern: &str, size_max: usize) -> Result<Regex, Error> {
     if pattern.len() > MAX_PATTERN_BYTES {
-        return Err(format!(
-            "error parsing regexp: its {} bytes exceed the limit of {MAX_PATTERN_BYTES}",
-            pattern.len()
-        ));
+        return Err(Error::TooLong {
+            bytes: pattern.len(),
+        });
     }
     let cost = Cost::of(pattern).classes;
     if cost > MAX_CLASS_COST {
-        return Err(format!(
-            "error parsing regexp: too many Unicode or case-insensitive classes: their cost of {cost} exceeds the limit of \
-             {MAX_CLASS_COST}"
-        ));
+        return Err(Error::TooManyClasses { cost });
     }
     RegexBuilder::new(&translated(pattern))
         .size_limit(size_max)
@@ -57,7 +67,10 @@ pub fn compile_within(pattern: &str, size_max: usize) -> Result<Regex, String> {
             let shown = error.to_string();
             let why = shown.lines().last().unwrap_or_default();
             let why = why.strip_prefix("error: ").unwrap_or(why);
-            format!("error parsing regexp: {why}: `{pattern}`")
+            Error::Invalid {
+                pattern: pattern.to_owned(),
+                reason: why.to_owned(),
+            }
         })
 }
 
@@ -190,7 +203,10 @@ mod tests {
     #[test]
     fn what_is_no_pattern_is_told_in_one_line() {
         let why = compile("a(").map(|_| ()).expect_err("an open group");
-        assert_eq!(why, "error parsing regexp: unclosed group: `a(`");
+        assert_eq!(
+            why.to_string(),
+            "error parsing regexp: unclosed group: `a(`"
+        );
         assert!(compile("(?:(?:(?:a{1000}){1000}){1000})").is_err());
         assert!(compile_whole(r"/v\w{8}/[^/]+").is_ok_and(|it| it.is_match("/vabcdefgh/x")));
         assert!(compile_whole("a{1000}{1000}").is_err());

@@ -94,10 +94,15 @@ pub enum Progress<'a> {
     Warns(&'a str),
 }
 
+/// The container for a `RUN` instruction could not be started.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct RunError(pub String);
+
 /// Where a build's programs run, and who hears of it.
 pub trait Workshop: Send + Sync {
     /// Runs a program to its end. An error is one of starting it.
-    fn run(&self, order: RunOrder) -> BoxFuture<'_, Result<Ran, String>>;
+    fn run(&self, order: RunOrder) -> BoxFuture<'_, Result<Ran, RunError>>;
     fn hear(&self, progress: Progress<'_>);
 }
 

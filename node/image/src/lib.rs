@@ -42,7 +42,7 @@ mod store;
 mod unpack;
 mod user;
 
-pub use build::{BuildError, BuildOptions, Progress, Ran, RunOrder, Workshop};
+pub use build::{BuildError, BuildOptions, Progress, Ran, RunError, RunOrder, Workshop};
 pub use config::ImageConfig;
 pub use credentials::{Credential, PullSecrets};
 pub use error::ImageError;

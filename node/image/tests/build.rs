@@ -11,7 +11,8 @@ use std::sync::Mutex;
 use futures_util::future::BoxFuture;
 use support::{Registry, run};
 use trireme_image::{
-    BuildOptions, Image, ImageStore, Progress, PullSecrets, Ran, Registries, RunOrder, Workshop,
+    BuildOptions, Image, ImageStore, Progress, PullSecrets, Ran, Registries, RunError, RunOrder,
+    Workshop,
 };
 
 /// Runs nothing: what a program would change is written by the test.
@@ -22,10 +23,10 @@ struct Bench {
 }
 
 impl Workshop for Bench {
-    fn run(&self, order: RunOrder) -> BoxFuture<'_, Result<Ran, String>> {
+    fn run(&self, order: RunOrder) -> BoxFuture<'_, Result<Ran, RunError>> {
         Box::pin(async move {
             let Some(changes) = self.changes.clone() else {
-                return Err("nothing runs here".to_owned());
+                return Err(RunError("nothing runs here".to_owned()));
             };
             let env: Vec<String> = order
                 .env

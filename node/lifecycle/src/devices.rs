@@ -180,6 +180,37 @@ pub struct Ledger {
     held: BTreeMap<String, BTreeMap<String, BTreeMap<String, Ids>>>,
 }
 
+/// The reason that devices cannot be allocated to a container. The messages are those of the kubelet's device manager.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AllocationError {
+    #[error(
+        "pod {uid:?} container {container:?} changed request for resource {resource:?} from {from} to {to}"
+    )]
+    RequestChanged {
+        uid: String,
+        container: String,
+        resource: String,
+        from: usize,
+        to: usize,
+    },
+    #[error("cannot allocate unregistered device {0}")]
+    Unregistered(String),
+    #[error("no healthy devices present; cannot allocate unhealthy devices {0}")]
+    NoneHealthy(String),
+    #[error(
+        "previously allocated devices are no longer healthy; cannot allocate unhealthy devices {0}"
+    )]
+    NoLongerHealthy(String),
+    #[error(
+        "requested number of devices unavailable for {resource}. Requested: {requested}, Available: {available}"
+    )]
+    Insufficient {
+        resource: String,
+        requested: usize,
+        available: usize,
+    },
+}
+
 impl Ledger {
     /// A plugin's whole list: whether each device is healthy.
     pub fn list(&mut self, resource: &str, devices: BTreeMap<String, bool>) {
@@ -253,30 +284,29 @@ impl Ledger {
     }
 
     /// What a container can have; otherwise why it cannot have what it asks for.
-    pub fn offer(&self, order: &Order<'_>) -> Result<Offer, String> {
+    pub fn offer(&self, order: &Order<'_>) -> Result<Offer, AllocationError> {
         let (resource, wanted) = (order.resource, order.count);
         let held = self.held_by(order);
         if let Some(count) = held.map(Ids::len).filter(|count| *count != wanted) {
-            return Err(format!(
-                "pod {:?} container {:?} changed request for resource {resource:?} from {count} to {wanted}",
-                order.uid, order.container
-            ));
+            return Err(AllocationError::RequestChanged {
+                uid: order.uid.to_owned(),
+                container: order.container.to_owned(),
+                resource: resource.to_owned(),
+                from: count,
+                to: wanted,
+            });
         }
         let Some(known) = self.resources.get(resource) else {
-            return Err(format!("cannot allocate unregistered device {resource}"));
+            return Err(AllocationError::Unregistered(resource.to_owned()));
         };
         let healthy = known.healthy();
         if healthy.is_empty() {
-            return Err(format!(
-                "no healthy devices present; cannot allocate unhealthy devices {resource}"
-            ));
+            return Err(AllocationError::NoneHealthy(resource.to_owned()));
         }
         if let Some(held) = held {
             return match held.is_subset(&healthy) {
                 true => Ok(Offer::Held(held.clone())),
-                false => Err(format!(
-                    "previously allocated devices are no longer healthy; cannot allocate unhealthy devices {resource}"
-                )),
+                false => Err(AllocationError::NoLongerHealthy(resource.to_owned())),
             };
         }
         let left: Ids = order.left.iter().take(wanted).cloned().collect();
@@ -286,16 +316,21 @@ impl Ledger {
             .collect();
         let needed = wanted - left.len();
         if free.len() < needed {
-            return Err(format!(
-                "requested number of devices unavailable for {resource}. Requested: {needed}, Available: {}",
-                free.len()
-            ));
+            return Err(AllocationError::Insufficient {
+                resource: resource.to_owned(),
+                requested: needed,
+                available: free.len(),
+            });
         }
         Ok(Offer::Choice { left, free })
     }
 
     /// Gives a container its devices, of those that are free the preferred ones first.
-    pub fn take(&mut self, order: &Order<'_>, preferred: &[String]) -> Result<Ids, String> {
+    pub fn take(
+        &mut self,
+        order: &Order<'_>,
+        preferred: &[String],
+    ) -> Result<Ids, AllocationError> {
         let (mut chosen, free) = match self.offer(order)? {
             Offer::Held(held) => return Ok(held),
             Offer::Choice { left, free } => (left, free),

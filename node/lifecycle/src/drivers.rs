@@ -36,6 +36,19 @@ pub struct DriverVolume {
     pub expand_secret: Option<SecretReference>,
 }
 
+/// A CSI driver does not support a volume's lifecycle mode.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum VolumeModeError {
+    #[error("volume mode {mode:?} not supported by driver {driver} (no CSIDriver object)")]
+    NoDriverObject { mode: &'static str, driver: String },
+    #[error("volume mode {mode:?} not supported by driver {driver} (only supports {supported:?})")]
+    Unsupported {
+        mode: &'static str,
+        driver: String,
+        supported: Vec<String>,
+    },
+}
+
 impl DriverVolume {
     /// What a claim leads to, if that is a driver's.
     pub fn persistent(volume: &PersistentVolume, read_only: bool) -> Option<DriverVolume> {
@@ -81,28 +94,30 @@ impl DriverVolume {
     }
 
     /// Refuses a way to use the driver that it does not declare; without a word of it, claims alone may.
-    pub fn check(&self, driver: Option<&CSIDriverSpec>) -> Result<(), String> {
+    pub fn check(&self, driver: Option<&CSIDriverSpec>) -> Result<(), VolumeModeError> {
         let mode = if self.inline {
             "Ephemeral"
         } else {
             "Persistent"
         };
-        let refuse = |why: String| {
-            format!(
-                "volume mode {mode:?} not supported by driver {} ({why})",
-                self.driver
-            )
-        };
+
         let Some(driver) = driver else {
             return match self.inline {
-                true => Err(refuse("no CSIDriver object".to_owned())),
+                true => Err(VolumeModeError::NoDriverObject {
+                    mode,
+                    driver: self.driver.clone(),
+                }),
                 false => Ok(()),
             };
         };
         let modes = driver.volume_lifecycle_modes.clone().unwrap_or_default();
         match modes.iter().any(|it| it == mode) {
             true => Ok(()),
-            false => Err(refuse(format!("only supports {modes:?}"))),
+            false => Err(VolumeModeError::Unsupported {
+                mode,
+                driver: self.driver.clone(),
+                supported: modes,
+            }),
         }
     }
 
@@ -247,7 +262,10 @@ mod tests {
         let of = |modes: Value| read(json!({"volumeLifecycleModes": modes}));
         let (claimed, own) = (volume(&["ReadWriteOnce"], ""), inline());
         assert_eq!(claimed.check(None), Ok(()));
-        let refusal = own.check(None).expect_err("nothing is known of it");
+        let refusal = own
+            .check(None)
+            .expect_err("nothing is known of it")
+            .to_string();
         let words = "volume mode \"Ephemeral\" not supported by driver d (no CSIDriver object)";
         assert_eq!(refusal, words);
         let both: CSIDriverSpec = of(json!(["Persistent", "Ephemeral"]));

@@ -2,8 +2,15 @@
 
 const BLANKS: [char; 3] = [' ', '\t', '\r'];
 
+/// An entry of an environment file is malformed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid environment variable format at line {line}: write NAME='value'")]
+pub struct InvalidEntry {
+    line: usize,
+}
+
 /// The first value of `key`. An error names the line, never what it holds: that may be secret.
-pub fn value<'a>(file: &'a str, key: &str) -> Result<Option<&'a str>, String> {
+pub fn value<'a>(file: &'a str, key: &str) -> Result<Option<&'a str>, InvalidEntry> {
     let first_line = |text: &'a str| text.split_once('\n').unwrap_or((text, ""));
     let mut rest = file;
     loop {
@@ -17,7 +24,7 @@ pub fn value<'a>(file: &'a str, key: &str) -> Result<Option<&'a str>, String> {
         }
         let wrong = || {
             let line = file[..file.len() - entry.len()].matches('\n').count() + 1;
-            format!("invalid environment variable format at line {line}: write NAME='value'")
+            InvalidEntry { line }
         };
         let (name, after) = entry.split_once('=').ok_or_else(wrong)?;
         let (value, after) = match after.strip_prefix('\'') {
@@ -51,7 +58,9 @@ mod tests {
         for line in [
             "B", "B\nC='1'", "B=1", "B='1", "B ='1'", "B= '1'", "B='1'#", "='1'",
         ] {
-            let told = value(&format!("A=''\n{line}"), "B").unwrap_err();
+            let told = value(&format!("A=''\n{line}"), "B")
+                .unwrap_err()
+                .to_string();
             assert!(told.contains("line 2"), "{line}: {told}");
         }
     }

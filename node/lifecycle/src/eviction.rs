@@ -67,18 +67,28 @@ impl Default for Thresholds {
     }
 }
 
+/// The reason that an eviction threshold cannot be parsed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ThresholdError {
+    #[error("{0:?} is not SIGNAL<AMOUNT, such as memory.available<100Mi")]
+    Syntax(String),
+    #[error("{0:?} is none of {names}", names = Signal::NAMES.map(|(name, _)| name).join(", "))]
+    UnknownSignal(String),
+    #[error("{0:?} is neither an amount nor a percentage up to 100%")]
+    InvalidAmount(String),
+}
+
 impl Thresholds {
     /// Reads one of the kubelet's option, such as `memory.available<100Mi`, in the place of what was there for its signal.
-    pub fn set(&mut self, text: &str) -> Result<(), String> {
-        let (name, amount) = text.split_once('<').ok_or_else(|| {
-            format!("{text:?} is not SIGNAL<AMOUNT, such as memory.available<100Mi")
-        })?;
+    pub fn set(&mut self, text: &str) -> Result<(), ThresholdError> {
+        let (name, amount) = text
+            .split_once('<')
+            .ok_or_else(|| ThresholdError::Syntax(text.to_owned()))?;
         let known = Signal::NAMES
             .iter()
             .find(|(known, _)| *known == name.trim());
         let Some((_, signal)) = known else {
-            let names: Vec<&str> = Signal::NAMES.iter().map(|(name, _)| *name).collect();
-            return Err(format!("{name:?} is none of {}", names.join(", ")));
+            return Err(ThresholdError::UnknownSignal(name.to_owned()));
         };
         let amount = amount.trim();
         let threshold = match amount.strip_suffix('%') {
@@ -92,9 +102,8 @@ impl Thresholds {
                 .and_then(|amount| u64::try_from(amount.value()).ok())
                 .map(Threshold::Amount),
         };
-        let threshold = threshold.ok_or_else(|| {
-            format!("{amount:?} is neither an amount nor a percentage up to 100%")
-        })?;
+        let threshold =
+            threshold.ok_or_else(|| ThresholdError::InvalidAmount(amount.to_owned()))?;
         self.0.retain(|(other, _)| other != signal);
         self.0.push((*signal, threshold));
         Ok(())

@@ -25,28 +25,50 @@ pub struct Manifest {
     pub warnings: Vec<String>,
 }
 
+/// The reason that a file is not a valid static pod manifest.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ManifestError {
+    #[error("it is empty")]
+    Empty,
+    #[error("it holds {0} objects, not one")]
+    MultipleObjects(usize),
+    #[error("it holds no Pod of v1, but kind {kind:?} of {api_version:?}")]
+    NotAPod { api_version: String, kind: String },
+    #[error("metadata.name is required")]
+    MissingName,
+    #[error("static pods may not reference {0}")]
+    ForbiddenReference(String),
+    #[error("{0}")]
+    Invalid(String),
+}
+
 /// Reads the file at `path`: one Pod, in YAML or JSON.
-pub fn read(bytes: &[u8], path: &str, node: &str, now: Timestamp) -> Result<Manifest, String> {
+pub fn read(
+    bytes: &[u8],
+    path: &str,
+    node: &str,
+    now: Timestamp,
+) -> Result<Manifest, ManifestError> {
     let mut documents = schema::parse_documents(bytes);
     let (mut object, duplicates) = match (documents.pop(), documents.len()) {
-        (Some((_, found)), 0) => found.map_err(|status| status.message)?,
-        (None, _) => return Err("it is empty".to_owned()),
-        (_, more) => return Err(format!("it holds {} objects, not one", more + 1)),
+        (Some((_, found)), 0) => found.map_err(|status| ManifestError::Invalid(status.message))?,
+        (None, _) => return Err(ManifestError::Empty),
+        (_, more) => return Err(ManifestError::MultipleObjects(more + 1)),
     };
     let found = (meta::api_version(&object), meta::kind(&object));
     if found != ("v1", "Pod") {
-        return Err(format!(
-            "it holds no Pod of v1, but kind {:?} of {:?}",
-            found.1, found.0
-        ));
+        return Err(ManifestError::NotAPod {
+            api_version: found.0.to_owned(),
+            kind: found.1.to_owned(),
+        });
     }
     let warnings = schema::check_parsed(POD, &mut object, duplicates, FieldValidation::Warn)
-        .map_err(|status| status.message)?;
+        .map_err(|status| ManifestError::Invalid(status.message))?;
     if meta::name(&object).is_empty() {
-        return Err("metadata.name is required".to_owned());
+        return Err(ManifestError::MissingName);
     }
     if let Some(what) = mirror::reference(&object) {
-        return Err(format!("static pods may not reference {what}"));
+        return Err(ManifestError::ForbiddenReference(what.to_owned()));
     }
     let uid = uid_of(&object, path, node);
     let name = format!("{}-{node}", meta::name(&object));
@@ -72,9 +94,9 @@ pub fn read(bytes: &[u8], path: &str, node: &str, now: Timestamp) -> Result<Mani
         .map(|error| format!("{}: {}", error.field, error.body()))
         .collect();
     if !errors.is_empty() {
-        return Err(errors.join("; "));
+        return Err(ManifestError::Invalid(errors.join("; ")));
     }
-    let pod = Pod::read(object).map_err(|error| error.to_string())?;
+    let pod = Pod::read(object).map_err(|error| ManifestError::Invalid(error.to_string()))?;
     Ok(Manifest { pod, warnings })
 }
 

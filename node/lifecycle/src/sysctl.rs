@@ -52,18 +52,23 @@ fn normalized(name: &str) -> String {
     }
 }
 
+/// A sysctl is not namespaced, so it cannot be allowed for pods.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{0:?} is a setting of the whole machine, not of a pod's namespaces (kernel.shm*, kernel.msg*, \
+     kernel.sem, fs.mqueue.*, net.*)"
+)]
+pub struct NotNamespaced(String);
+
 /// Whether an operator may allow a name, or all that begin with what stands before a final `*`.
 ///
 /// # Errors
 /// When it is a setting of the whole machine.
-pub fn allowable(pattern: &str) -> Result<(), String> {
+pub fn allowable(pattern: &str) -> Result<(), NotNamespaced> {
     let name = normalized(pattern.trim_end_matches('*'));
     match namespace(&name) {
         Some(_) => Ok(()),
-        None => Err(format!(
-            "{pattern:?} is a setting of the whole machine, not of a pod's namespaces (kernel.shm*, kernel.msg*, \
-             kernel.sem, fs.mqueue.*, net.*)"
-        )),
+        None => Err(NotNamespaced(pattern.to_owned())),
     }
 }
 

@@ -14,11 +14,31 @@ pub struct Ranges {
     count: u32,
 }
 
+/// The reason that the subordinate ID ranges of the host cannot be used for user namespaces.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RangeError {
+    #[error("{file}: {reason}")]
+    InvalidFile { file: &'static str, reason: String },
+    #[error("{OWNER} has other groups than users")]
+    Mismatch,
+    #[error("{OWNER} has only users or only groups")]
+    Incomplete,
+    #[error("the users of {OWNER} begin at {first}, which is no multiple of {PER_POD}")]
+    Unaligned { first: u32 },
+    #[error("{OWNER} has {length} users; {max_pods} pods need {needed}")]
+    TooSmall {
+        length: u32,
+        max_pods: u32,
+        needed: u64,
+    },
+}
+
 impl Ranges {
     /// What `/etc/subuid` and `/etc/subgid` say, or those that follow the host's own 65,536.
-    pub fn read(users: &str, groups: &str, max_pods: u32) -> Result<Ranges, String> {
-        let range = |text: &str, file: &str| {
-            let found = range_of(text, OWNER).map_err(|why| format!("{file}: {why}"));
+    pub fn read(users: &str, groups: &str, max_pods: u32) -> Result<Ranges, RangeError> {
+        let range = |text: &str, file: &'static str| {
+            let found =
+                range_of(text, OWNER).map_err(|reason| RangeError::InvalidFile { file, reason });
             found.transpose()
         };
         let found = [range(users, "/etc/subuid"), range(groups, "/etc/subgid")];
@@ -33,20 +53,20 @@ impl Ranges {
             }
             [Some(users), Some(groups)] => match (users?, groups?) {
                 (users, groups) if users == groups => users,
-                _ => return Err(format!("{OWNER} has other groups than users")),
+                _ => return Err(RangeError::Mismatch),
             },
-            _ => return Err(format!("{OWNER} has only users or only groups")),
+            _ => return Err(RangeError::Incomplete),
         };
         let needed = u64::from(max_pods) * u64::from(PER_POD);
         if first < PER_POD || first % PER_POD != 0 {
-            return Err(format!(
-                "the users of {OWNER} begin at {first}, which is no multiple of {PER_POD}"
-            ));
+            return Err(RangeError::Unaligned { first });
         }
         if u64::from(length) < needed {
-            return Err(format!(
-                "{OWNER} has {length} users; {max_pods} pods need {needed}"
-            ));
+            return Err(RangeError::TooSmall {
+                length,
+                max_pods,
+                needed,
+            });
         }
         Ok(Ranges {
             first,
@@ -105,7 +125,8 @@ mod tests {
         let ranges = Ranges::read(line, line, 4).unwrap();
         assert_eq!(ranges.free(&BTreeSet::new()), Some(1_310_720));
         assert_eq!(ranges.count, 4);
-        let refused = |users: &str, groups: &str| Ranges::read(users, groups, 4).unwrap_err();
+        let refused =
+            |users: &str, groups: &str| Ranges::read(users, groups, 4).unwrap_err().to_string();
         assert!(refused(line, "").contains("only users"));
         assert!(refused(line, "kubelet:65536:262144").contains("other groups"));
         for (both, words) in [

@@ -28,11 +28,16 @@ pub struct StreamOptions {
     pub tty: bool,
 }
 
+/// An exec or attach request selects no stream.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("you must specify at least 1 of stdin, stdout, stderr")]
+pub struct NoStreams;
+
 impl StreamOptions {
     /// From the query of the API (`stdin`, `stdout`, `stderr`, `tty`) or of the
     /// kubelet (`input`, `output`, `error`, `tty`). With a terminal there is no
     /// separate error stream. Errors in Kubernetes' words.
-    pub fn from_query(query: &str) -> Result<StreamOptions, String> {
+    pub fn from_query(query: &str) -> Result<StreamOptions, NoStreams> {
         let mut options = StreamOptions::default();
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             let on = matches!(value.as_ref(), "1" | "true" | "True" | "TRUE" | "t" | "T");
@@ -48,7 +53,7 @@ impl StreamOptions {
             options.stderr = false;
         }
         if !options.stdin && !options.stdout && !options.stderr {
-            return Err("you must specify at least 1 of stdin, stdout, stderr".to_owned());
+            return Err(NoStreams);
         }
         Ok(options)
     }

@@ -34,8 +34,8 @@ mod websocket;
 pub mod wire;
 
 pub use backend::{
-    BackendError, ExecBackend, PortForwardBackend, Process, Reader, StreamOptions, TerminalSize,
-    Writer,
+    BackendError, ExecBackend, NoStreams, PortForwardBackend, Process, Reader, StreamOptions,
+    TerminalSize, Writer,
 };
 pub use exec::serve_exec;
 pub use output::serve_output;

@@ -26,13 +26,20 @@ enum Piece {
     },
 }
 
+/// A format string is not valid in Envoy's command operator syntax.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct FormatError(String);
+
 impl Format {
     /// Parses Envoy's syntax; `%%` is a percent sign.
     ///
     /// # Errors
     /// What is wrong: an operator without end, one that does not exist, a bad argument.
-    pub fn parse(text: &str) -> Result<Format, String> {
-        parse::pieces(text).map(|pieces| Format { pieces })
+    pub fn parse(text: &str) -> Result<Format, FormatError> {
+        parse::pieces(text)
+            .map(|pieces| Format { pieces })
+            .map_err(FormatError)
     }
 
     /// Text without operators.

@@ -23,6 +23,7 @@ use hyper::upgrade::OnUpgrade;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
+use trireme_model::aggregation::RequestError;
 use trireme_model::kinds::API_SERVICE;
 use trireme_model::status::Status;
 use trireme_model::{Value, aggregation, meta};
@@ -365,17 +366,19 @@ pub(crate) async fn ask_group(
     group: &str,
     path: &str,
     query: &[(&str, String)],
-) -> Option<Result<Value, String>> {
+) -> Option<Result<Value, RequestError>> {
     let remotes = api.aggregation.remotes();
     let remote = remotes.iter().find(|remote| remote.group == group)?;
     if !remote.is_available {
-        return Some(Err(format!("{} is not there", remote.host())));
+        return Some(Err(RequestError::Unavailable {
+            host: remote.host(),
+        }));
     }
     let query = Serializer::new(String::new()).extend_pairs(query).finish();
     let path = utf8_percent_encode(path, NOT_IN_PATHS);
     let answer = ask(api, remote, &format!("{}/{path}?{query}", remote.root())).await;
-    Some(answer.and_then(|bytes| {
-        serde_json::from_slice(&bytes).map_err(|error| format!("the answer is not JSON: {error}"))
+    Some(answer.map_err(RequestError::Failed).and_then(|bytes| {
+        serde_json::from_slice(&bytes).map_err(|error| RequestError::InvalidJson(error.to_string()))
     }))
 }
 

@@ -130,7 +130,10 @@ impl Api {
     ///
     /// # Errors
     /// What is wrong with it, by field. Nothing changes then.
-    pub fn believe(&self, file: &str) -> Result<(), Vec<String>> {
+    pub fn believe(
+        &self,
+        file: &str,
+    ) -> Result<(), trireme_model::authentication::InvalidConfiguration> {
         self.issuers.believe(file)
     }
 
@@ -178,7 +181,7 @@ impl Api {
         group: &'a str,
         path: &'a str,
         query: &'a [(&'a str, String)],
-    ) -> BoxFuture<'a, Option<Result<Value, String>>> {
+    ) -> BoxFuture<'a, Option<Result<Value, trireme_model::aggregation::RequestError>>> {
         Box::pin(aggregation::ask_group(self, group, path, query))
     }
 
@@ -191,7 +194,7 @@ impl Api {
     }
 
     /// A leader is known, and this replica has applied what was committed when it was asked.
-    pub fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
+    pub(crate) fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(self.store.ready())
     }
 

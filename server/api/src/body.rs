@@ -89,6 +89,6 @@ pub(crate) fn decode_yaml(body: &[u8]) -> Result<Decoded, Status> {
 }
 
 fn decode_protobuf(body: &[u8]) -> Result<Decoded, Status> {
-    let object = protobuf::decode(body).map_err(Status::bad_request)?;
+    let object = protobuf::decode(body).map_err(|error| Status::bad_request(error.to_string()))?;
     Decoded::new(object, Vec::new())
 }

@@ -11,7 +11,7 @@ mod token;
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-use trireme_model::authentication::{Anonymous, Configuration, Issuer, User};
+use trireme_model::authentication::{Anonymous, Configuration, InvalidConfiguration, Issuer, User};
 
 use crate::identity::Identity;
 use keys::{Keys, Place};
@@ -53,7 +53,7 @@ impl Issuers {
     }
 
     /// Believes what a file says from now on; one with faults changes nothing. Needs a tokio runtime.
-    pub fn believe(&self, file: &str) -> Result<(), Vec<String>> {
+    pub fn believe(&self, file: &str) -> Result<(), InvalidConfiguration> {
         let Configuration { issuers, anonymous } = Configuration::parse(file, &self.own)?;
         let before = self.now();
         let providers = issuers.into_iter().map(|issuer| {
@@ -101,7 +101,9 @@ impl Provider {
         if !known.iter().any(|key| token.is_signed_by(key)) {
             return Err("none of the issuer's keys has signed it".to_owned());
         }
-        self.issuer.user(&token.claims)
+        self.issuer
+            .user(&token.claims)
+            .map_err(|error| error.to_string())
     }
 }
 

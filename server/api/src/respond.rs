@@ -187,7 +187,9 @@ pub(crate) fn document(encoding: Encoding, code: StatusCode, json: Vec<u8>) -> R
         Encoding::Protobuf => {
             let value = serde_json::from_slice::<Value>(&json);
             let message = value.map_err(|error| error.to_string());
-            match message.and_then(|value| protobuf::encode(&value)) {
+            match message
+                .and_then(|value| protobuf::encode(&value).map_err(|error| error.to_string()))
+            {
                 Ok(message) => bytes(code, protobuf::MEDIA_TYPE, message),
                 // Such as a custom resource.
                 Err(error) => {

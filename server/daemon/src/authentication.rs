@@ -21,7 +21,7 @@ pub(crate) fn begin(api: &Api, file: &Path) -> Result<String> {
     let text = read(file)?;
     if let Err(faults) = api.believe(&text) {
         let file = file.display();
-        bail!("--authentication-config {file}: {}", faults.join("; "));
+        bail!("--authentication-config {file}: {faults}");
     }
     Ok(text)
 }
@@ -56,7 +56,7 @@ pub(crate) async fn follow(
             Ok(()) => tracing::info!(file = %file.display(), "others are believed anew"),
             Err(faults) => tracing::error!(
                 file = %file.display(),
-                faults = faults.join("; "),
+                faults = faults.to_string(),
                 "it has faults; what it said before goes on"
             ),
         }

@@ -37,13 +37,28 @@ use crate::cluster::{Refusal, World, merge};
 /// What stands between a step and what comes of it.
 const RULE: &str = "----";
 
+/// The reason that a scenario fails.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ScenarioError {
+    #[error("{0}")]
+    Step(String),
+    #[error(
+        "a new leader after write {write} ends elsewhere:\n{crashed}\nwithout it:\n{undisturbed}"
+    )]
+    Diverged {
+        write: u64,
+        crashed: String,
+        undisturbed: String,
+    },
+}
+
 /// The text again, with what came of each step in the place of what was expected.
-pub fn run(text: &str) -> Result<String, String> {
+pub fn run(text: &str) -> Result<String, ScenarioError> {
     let mut scenario = Scenario::default();
     let mut blocks = Vec::new();
     for block in text.trim_end().split("\n\n") {
         let step = block.split_once(RULE).map_or(block, |(step, _)| step);
-        let outcome = scenario.take(step)?;
+        let outcome = scenario.take(step).map_err(ScenarioError::Step)?;
         blocks.push(match outcome {
             None => block.to_owned(),
             Some(outcome) => format!("{}\n{RULE}\n{outcome}", step.trim_end()),
@@ -53,22 +68,26 @@ pub fn run(text: &str) -> Result<String, String> {
 }
 
 /// Runs the text with a new leader after the first write, after the second, and so on. Answers how many there were.
-pub fn crashes(text: &str) -> Result<u64, String> {
+pub fn crashes(text: &str) -> Result<u64, ScenarioError> {
     let end = |crash_after: Option<u64>| {
         let mut scenario = Scenario::default();
         scenario.world.crash_after = crash_after;
         for block in text.trim_end().split("\n\n") {
-            scenario.take(block.split_once(RULE).map_or(block, |(step, _)| step))?;
+            scenario
+                .take(block.split_once(RULE).map_or(block, |(step, _)| step))
+                .map_err(ScenarioError::Step)?;
         }
-        Ok::<_, String>((summary(&scenario.world), scenario.world.writes))
+        Ok::<_, ScenarioError>((summary(&scenario.world), scenario.world.writes))
     };
     let (undisturbed, writes) = end(None)?;
     for write in 1..=writes {
         let (crashed, _) = end(Some(write))?;
         if crashed != undisturbed {
-            return Err(format!(
-                "a new leader after write {write} ends elsewhere:\n{crashed}\nwithout it:\n{undisturbed}"
-            ));
+            return Err(ScenarioError::Diverged {
+                write,
+                crashed,
+                undisturbed,
+            });
         }
     }
     Ok(writes)

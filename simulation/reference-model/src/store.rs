@@ -27,6 +27,11 @@ impl Default for Naive {
     }
 }
 
+/// The store differs from its reference model.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Mismatch(String);
+
 impl Naive {
     pub fn revision(&self) -> Revision {
         self.revisions.len() as Revision - 1
@@ -76,7 +81,11 @@ impl Naive {
 
     /// Compares all that can be asked of a store with what is known here, for keys from `start` to `end`; an
     /// error says what differs.
-    pub fn compare(&self, view: &MemoryView, start: &[u8], end: &[u8]) -> Result<(), String> {
+    pub fn compare(&self, view: &MemoryView, start: &[u8], end: &[u8]) -> Result<(), Mismatch> {
+        self.compare_revisions(view, start, end).map_err(Mismatch)
+    }
+
+    fn compare_revisions(&self, view: &MemoryView, start: &[u8], end: &[u8]) -> Result<(), String> {
         let meta = meta(view).map_err(|error| error.to_string())?;
         same("revision", &meta.revision, &self.revision())?;
         same("compacted", &meta.compacted, &self.compacted)?;

@@ -104,9 +104,11 @@ impl Eye {
             return;
         }
         self.seen = Some(world.changes());
-        self.broken = (self.witness)(world)
-            .and_then(|()| bound_once(world))
-            .and_then(|()| not_overcommitted(world));
+        self.broken = (self.witness)(world).and_then(|()| {
+            bound_once(world)
+                .and_then(|()| not_overcommitted(world))
+                .map_err(|error| error.to_string())
+        });
     }
 }
 
@@ -183,7 +185,7 @@ fn run(workload: &Workload, manner: &Manner, crash_after: Option<u64>, tally: &m
     }
     users.wait(workload.patience_s, &mut world, &mut eye);
     let end = (workload.end)(&world);
-    let rests = world.rests(QUIET_S);
+    let rests = world.rests(QUIET_S).map_err(|error| error.to_string());
     for deed in &workload.last {
         users.try_one(deed.clone(), &mut world);
     }

@@ -98,7 +98,7 @@ pub fn balanced(random: &mut ChaCha8Rng) -> Workload {
             .collect(),
         patience_s: 60,
         late_writes: true,
-        witness: watch(addresses_are_single),
+        witness: watch(|world| addresses_are_single(world).map_err(|error| error.to_string())),
         end: Box::new(move |world| end(world, addresses)),
         last: deleted
             .into_iter()

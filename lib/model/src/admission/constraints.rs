@@ -87,6 +87,11 @@ fn selector(selector: &Value) -> Result<LabelSelector, String> {
     }
 }
 
+/// The namespace or object selector of a policy, binding or webhook is not a valid label selector.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidSelector(String);
+
 impl Constraints {
     /// Of an entry of a webhook configuration.
     pub fn of_webhook(webhook: &Value) -> Constraints {
@@ -145,14 +150,24 @@ impl Constraints {
 
     /// Whether the namespace that a request is in is meant. `namespace` is that object, or the one that is written if it is
     /// one; none for what is in no namespace.
-    pub fn selects_namespace(&self, namespace: Option<&Value>) -> Result<bool, String> {
-        let selector = self.namespaces.as_ref().map_err(String::clone)?;
+    pub fn selects_namespace(&self, namespace: Option<&Value>) -> Result<bool, InvalidSelector> {
+        let selector = self
+            .namespaces
+            .as_ref()
+            .map_err(|reason| InvalidSelector(reason.clone()))?;
         Ok(namespace.is_none_or(|namespace| selector.matches_object(namespace)))
     }
 
     /// Whether the object is meant, as it was or as it is to be.
-    pub fn selects_object(&self, object: &Value, old: Option<&Value>) -> Result<bool, String> {
-        let selector = self.objects.as_ref().map_err(String::clone)?;
+    pub fn selects_object(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+    ) -> Result<bool, InvalidSelector> {
+        let selector = self
+            .objects
+            .as_ref()
+            .map_err(|reason| InvalidSelector(reason.clone()))?;
         let selects = |object: &Value| {
             // What has no metadata has no labels that anybody could ask for.
             object["metadata"].is_object() && selector.matches_object(object)

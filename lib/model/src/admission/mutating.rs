@@ -28,6 +28,11 @@ enum Mutation {
     Patch(Expression),
 }
 
+/// A mutation of a MutatingAdmissionPolicy failed to evaluate, or produced an invalid object.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct MutationError(String);
+
 impl Mutating {
     /// Reads the `spec` of a policy.
     pub fn read(spec: &Value) -> Mutating {
@@ -59,14 +64,16 @@ impl Mutating {
 
     /// The object of `data` after all mutations, each of which sees what those before it have made. `kind` is the one in
     /// whose form it is.
-    pub fn mutate(&self, kind: &Kind, data: &Data<'_>) -> Result<Value, String> {
+    pub fn mutate(&self, kind: &Kind, data: &Data<'_>) -> Result<Value, MutationError> {
         let mut object = data.object.clone();
         for mutation in &self.mutations {
             let data = Data {
                 object: &object,
                 ..*data
             };
-            object = mutation.run(kind, &data, &self.variables)?;
+            object = mutation
+                .run(kind, &data, &self.variables)
+                .map_err(MutationError)?;
         }
         Ok(object)
     }

@@ -156,7 +156,9 @@ fn pod() -> Value {
 fn mutated(mutation: Value) -> Result<Value, String> {
     let policy = Mutating::read(&json!({ "mutations": [mutation] }));
     let (object, request) = (pod(), request());
-    policy.mutate(kinds::POD, &told(&object, &request, &NOTHING))
+    policy
+        .mutate(kinds::POD, &told(&object, &request, &NOTHING))
+        .map_err(|error| error.to_string())
 }
 
 fn applied(expression: &str) -> Result<Value, String> {

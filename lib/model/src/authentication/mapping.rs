@@ -40,12 +40,21 @@ fn text<'a>(claims: &'a Value, name: &str) -> Result<&'a str, String> {
     }
 }
 
+/// A token's claims fail a validation rule or cannot be mapped to a user.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ClaimError(String);
+
 impl Issuer {
     /// The user that this is claimed of.
     ///
     /// # Errors
     /// Which claim or rule stands against it.
-    pub fn user(&self, claims: &Value) -> Result<User, String> {
+    pub fn user(&self, claims: &Value) -> Result<User, ClaimError> {
+        self.map_claims(claims).map_err(ClaimError)
+    }
+
+    fn map_claims(&self, claims: &Value) -> Result<User, String> {
         let given = cel::Value::given(claims);
         for (claim, wanted) in &self.required {
             if text(claims, claim)? != wanted {

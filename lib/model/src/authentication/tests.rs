@@ -53,7 +53,7 @@ fn read(text: &str) -> Configuration {
 fn faults(text: &str) -> String {
     match Configuration::parse(text, OWN) {
         Ok(_) => panic!("nothing is wrong with {text}"),
-        Err(errors) => errors.join("\n"),
+        Err(invalid) => invalid.errors.join("\n"),
     }
 }
 
@@ -63,7 +63,7 @@ fn claims_name_a_user_and_his_groups() {
     let issuer = &configuration.issuers[0];
     let place = "https://login.example.com/.well-known/openid-configuration";
     assert_eq!(issuer.discovery_url, place);
-    let user = |claims: Value| issuer.user(&claims);
+    let user = |claims: Value| issuer.user(&claims).map_err(|error| error.to_string());
     let eve = user(json!({"sub": "eve", "roles": ["a", "b"]})).unwrap();
     assert_eq!(eve.name, "login:eve");
     assert_eq!(eve.groups, ["a", "b"]);
@@ -98,7 +98,7 @@ fn expressions_say_who_somebody_is() {
     let refused = |field: &str, value: Value| {
         let mut claims = claims.clone();
         claims[field] = value;
-        issuer.user(&claims).unwrap_err()
+        issuer.user(&claims).unwrap_err().to_string()
     };
     assert!(refused("tenant", json!("blue")).contains("tenant"));
     assert_eq!(refused("exp", json!(90_000)), "tokens may last a day");
@@ -116,7 +116,11 @@ fn expressions_say_who_somebody_is() {
 fn an_address_counts_when_it_was_verified() {
     let by_email = PLAIN.replace("claim: sub", "claim: email");
     let configuration = read(&by_email);
-    let user = |claims: Value| configuration.issuers[0].user(&claims);
+    let user = |claims: Value| {
+        configuration.issuers[0]
+            .user(&claims)
+            .map_err(|error| error.to_string())
+    };
     assert!(user(json!({"email": "eve@example.com"})).is_ok());
     assert!(user(json!({"email": "eve@example.com", "email_verified": true})).is_ok());
     assert!(user(json!({"email": "eve@example.com", "email_verified": false})).is_err());

@@ -60,19 +60,32 @@ impl Traits {
     }
 }
 
+/// The reason that a CEL device selector fails to compile or evaluate.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SelectorError {
+    #[error("compilation failed: {0}")]
+    Compilation(String),
+    #[error("must evaluate to bool or the unknown type, not {0}")]
+    ExpressionType(String),
+    #[error("the result is of type {0}, not bool")]
+    ResultType(String),
+    #[error("{0}")]
+    Evaluation(String),
+    #[error("actual cost limit exceeded")]
+    CostLimit,
+}
+
 #[derive(Debug)]
 pub struct Selector(Program);
 
 impl Selector {
-    pub fn compile(expression: &str) -> Result<Selector, String> {
+    pub fn compile(expression: &str) -> Result<Selector, SelectorError> {
         let variables = [("device", DEVICE.type_of()), ("cel", Type::Null)];
         let program = Program::compile(expression, &DEVICE, &variables)
-            .map_err(|why| format!("compilation failed: {why}"))?;
+            .map_err(SelectorError::Compilation)?;
         match program.result() {
             Type::Bool | Type::Dyn => Ok(Selector(program)),
-            other => Err(format!(
-                "must evaluate to bool or the unknown type, not {other}"
-            )),
+            other => Err(SelectorError::ExpressionType(other.to_string())),
         }
     }
 
@@ -82,7 +95,7 @@ impl Selector {
     }
 
     /// Whether it picks the device, and what finding out has cost.
-    pub fn picks(&self, device: &Traits) -> (Result<bool, String>, u64) {
+    pub fn picks(&self, device: &Traits) -> (Result<bool, SelectorError>, u64) {
         let meter = Meter::new(COST_MAX);
         let variables = vec![
             ("device", Value::read(&device.0, &DEVICE)),
@@ -90,12 +103,9 @@ impl Selector {
         ];
         let answer = match self.0.evaluate_with(variables, &meter) {
             Ok(Value::Bool(picks)) => Ok(picks),
-            Ok(other) => Err(format!(
-                "the result is of type {}, not bool",
-                other.type_name()
-            )),
-            Err(Fault::Error(why)) => Err(why),
-            Err(Fault::Costly) => Err("actual cost limit exceeded".to_owned()),
+            Ok(other) => Err(SelectorError::ResultType(other.type_name().to_string())),
+            Err(Fault::Error(why)) => Err(SelectorError::Evaluation(why)),
+            Err(Fault::Costly) => Err(SelectorError::CostLimit),
         };
         (answer, meter.cost())
     }

@@ -42,7 +42,7 @@ pub enum Test {
 }
 
 /// Whether a metric's label can have this value.
-pub fn check_label(text: &str) -> Result<(), String> {
+pub(crate) fn check_label(text: &str) -> Result<(), String> {
     let text = text.trim();
     let converted = text
         .strip_prefix("string(")
@@ -60,16 +60,19 @@ pub fn check_label(text: &str) -> Result<(), String> {
     }
 }
 
+/// A comparison in a Telemetry access log filter is not supported.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{0:?} is not understood: compare response.code with a number, or request.method, request.host, \
+     request.url_path or request.headers['NAME'] with a text, and join comparisons by && and ||, without brackets"
+)]
+pub struct UnsupportedFilter(String);
+
 /// The filter of a log: any of the lists, and all that is in it.
-pub fn log_filter(text: &str) -> Result<Vec<Vec<Test>>, String> {
+pub fn log_filter(text: &str) -> Result<Vec<Vec<Test>>, UnsupportedFilter> {
     let one = |text: &str| {
         let text = text.trim();
-        test(text).ok_or_else(|| {
-            format!(
-                "{text:?} is not understood: compare response.code with a number, or request.method, request.host, \
-                 request.url_path or request.headers['NAME'] with a text, and join comparisons by && and ||, without brackets"
-            )
-        })
+        test(text).ok_or_else(|| UnsupportedFilter(text.to_owned()))
     };
     text.split("||")
         .map(|all| all.split("&&").map(one).collect())

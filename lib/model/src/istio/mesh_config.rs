@@ -149,6 +149,17 @@ impl Default for MeshConfig {
     }
 }
 
+/// The reason that a mesh configuration is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MeshConfigError {
+    #[error("{0}")]
+    Parse(String),
+    #[error("defaultConfig.proxyMetadata.{SECRET_TTL}: must be from 10s to 2160h")]
+    SecretTtl,
+    #[error("{0}")]
+    Provider(String),
+}
+
 impl MeshConfig {
     /// Reads the YAML; fields without an effect are passed over.
     pub fn parse(yaml: &str) -> Result<MeshConfig, serde_yaml_ng::Error> {
@@ -166,18 +177,17 @@ impl MeshConfig {
     }
 
     /// What is wrong with the YAML.
-    pub fn check(yaml: &str) -> Result<(), String> {
-        let config = MeshConfig::parse(yaml).map_err(|error| error.to_string())?;
+    pub fn check(yaml: &str) -> Result<(), MeshConfigError> {
+        let config =
+            MeshConfig::parse(yaml).map_err(|error| MeshConfigError::Parse(error.to_string()))?;
         let is_told = config
             .default_config
             .proxy_metadata
             .contains_key(SECRET_TTL);
         if is_told && config.told_lifetime().is_none() {
-            return Err(format!(
-                "defaultConfig.proxyMetadata.{SECRET_TTL}: must be from 10s to 2160h"
-            ));
+            return Err(MeshConfigError::SecretTtl);
         }
-        providers::check(&config)
+        providers::check(&config).map_err(MeshConfigError::Provider)
     }
 
     /// The paths of what the YAML says without an effect.

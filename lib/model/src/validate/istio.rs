@@ -59,9 +59,14 @@ impl Report {
     }
 
     /// A fault that a check of one value answered, if any.
-    fn check(&mut self, path: &str, value: impl Into<Value>, fault: Result<(), String>) {
+    fn check(
+        &mut self,
+        path: &str,
+        value: impl Into<Value>,
+        fault: Result<(), impl std::fmt::Display>,
+    ) {
         if let Err(detail) = fault {
-            self.invalid(path, value, detail);
+            self.invalid(path, value, detail.to_string());
         }
     }
 

@@ -37,7 +37,9 @@ fn deep_yaml_is_rejected_before_it_is_loaded() {
             400,
             limit,
         );
-        let error = capped(2, 1, || MeshConfig::check(&text)).expect_err("too deep");
+        let error = capped(2, 1, || MeshConfig::check(&text))
+            .expect_err("too deep")
+            .to_string();
         assert!(error.contains(limit), "{error}");
     }
 }
@@ -160,7 +162,9 @@ fn protobuf_is_bounded() {
         let raw = field(2, &field(7, &field(4, &field(1, &schema))));
         envelope("apiextensions.k8s.io/v1", "CustomResourceDefinition", &raw)
     };
-    let decode = |bytes: Vec<u8>| capped(5, 32, || protobuf::decode(&bytes));
+    let decode = |bytes: Vec<u8>| {
+        capped(5, 32, || protobuf::decode(&bytes)).map_err(|error| error.to_string())
+    };
     decode(crd(123, Vec::new())).expect("at the limit");
     for levels in [124, 5_000] {
         let error = decode(crd(levels, Vec::new())).expect_err("too deep");

@@ -118,7 +118,9 @@ fn formatting_lists_that_share_their_items_is_metered() {
 
 #[test]
 fn a_regular_expression_is_limited() {
-    let compile = |pattern: String| capped(20, 64, || compile(&pattern).map(drop));
+    let compile = |pattern: String| {
+        capped(20, 64, || compile(&pattern).map(drop)).map_err(|error| error.to_string())
+    };
     let class = |bytes: usize| format!("[{}]", "a".repeat(bytes - 2));
     compile(class(MAX_PATTERN_BYTES)).expect("at the limit");
     let error = compile(class(MAX_PATTERN_BYTES + 1)).expect_err("too long");

@@ -165,7 +165,11 @@ impl Devices {
 
     async fn allocate_one(&self, order: &Order<'_>) -> Result<Ids, String> {
         self.plugin_returned(order).await;
-        let offer = self.state().ledger.offer(order)?;
+        let offer = self
+            .state()
+            .ledger
+            .offer(order)
+            .map_err(|error| error.to_string())?;
         let (left, free) = match offer {
             Offer::Held(devices) => return Ok(devices),
             Offer::Choice { left, free } => (left, free),
@@ -177,7 +181,11 @@ impl Devices {
             false => Vec::new(),
         };
         // Others may have taken some meanwhile: what is free now counts.
-        let devices = self.state().ledger.take(order, &preferred)?;
+        let devices = self
+            .state()
+            .ledger
+            .take(order, &preferred)
+            .map_err(|error| error.to_string())?;
         let given = plugin.allocate(&devices, &self.data).await?;
         let allocation = Allocation {
             devices: devices.clone(),

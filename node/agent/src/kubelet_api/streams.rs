@@ -124,7 +124,7 @@ pub(crate) fn exec<B>(
     let query = request.uri().query().unwrap_or_default();
     let options = match StreamOptions::from_query(query) {
         Ok(options) => options,
-        Err(message) => return bad(message),
+        Err(error) => return bad(error.to_string()),
     };
     let command: Vec<String> = form_urlencoded::parse(query.as_bytes())
         .filter(|(name, _)| name == "command")
@@ -186,7 +186,7 @@ pub(crate) fn attach<B>(
 ) -> Response<Body> {
     let options = match StreamOptions::from_query(request.uri().query().unwrap_or_default()) {
         Ok(options) => options,
-        Err(message) => return bad(message),
+        Err(error) => return bad(error.to_string()),
     };
     let id = match live(server, namespace, pod, container) {
         Ok((_, id)) => id,

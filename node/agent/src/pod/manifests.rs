@@ -147,7 +147,10 @@ impl Watcher {
         let shown = path.to_string_lossy();
         let now = trireme_client::now();
         let found = read(path)
-            .and_then(|bytes| manifest::read(&bytes, &shown, &self.context.config.name, now))
+            .and_then(|bytes| {
+                manifest::read(&bytes, &shown, &self.context.config.name, now)
+                    .map_err(|error| error.to_string())
+            })
             .and_then(|found| match self.holder(path, &found.pod) {
                 Some(other) => Err(format!("its pod is that of {}", other.display())),
                 None => Ok(found),

@@ -51,7 +51,9 @@ pub(crate) async fn prepare(
     let mut layers = layers.to_vec();
     let work = move || {
         let categories = categories(&directory, &others)?;
-        let own = policy.labels(&pod, &container, categories)?;
+        let own = policy
+            .labels(&pod, &container, categories)
+            .map_err(|error| error.to_string())?;
         for label in own.process.iter().chain([&own.files]) {
             if !is_known(label) {
                 return Err(format!(

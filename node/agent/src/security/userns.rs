@@ -18,7 +18,8 @@ impl PodUsers {
     /// With what an earlier agent gave.
     pub fn new(config: &AgentConfig, records: &[Record]) -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-        let ranges = Ranges::read(&read("/etc/subuid"), &read("/etc/subgid"), config.max_pods);
+        let ranges = Ranges::read(&read("/etc/subuid"), &read("/etc/subgid"), config.max_pods)
+            .map_err(|error| error.to_string());
         if let Err(problem) = &ranges {
             tracing::warn!(problem, "pods cannot have users of their own");
         }

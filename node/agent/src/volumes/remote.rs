@@ -204,7 +204,9 @@ pub(super) async fn mount(
     };
     let attached = match &remote {
         Remote::Driver(volume) => {
-            volume.check(declared.as_ref())?;
+            volume
+                .check(declared.as_ref())
+                .map_err(|error| error.to_string())?;
             volume.is_attached(declared.as_ref())
         }
         Remote::Nfs(_) => false,

@@ -177,7 +177,11 @@ impl Work {
             cwd,
             user,
         };
-        let ran = builder.workshop.run(order).await?;
+        let ran = builder
+            .workshop
+            .run(order)
+            .await
+            .map_err(|error| error.to_string())?;
         if ran.exit_code != 0 {
             let why = match ran.exit_code {
                 126 => {

@@ -61,6 +61,15 @@ pub struct Policy {
     pub layers: Label,
 }
 
+/// A field of `seLinuxOptions` contains a character that is not allowed in an SELinux label.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("seLinuxOptions.{field}: {value:?} may have only letters, digits and any of {allowed:?}")]
+pub struct InvalidSeLinuxOption {
+    field: &'static str,
+    value: String,
+    allowed: &'static str,
+}
+
 impl Policy {
     /// From its `lxc_contexts`, whose lines are `process = "user:role:type:level"`.
     pub fn read(contexts: &str) -> Option<Policy> {
@@ -85,14 +94,16 @@ impl Policy {
         pod: &Pod,
         container: &Container,
         [low, high]: Categories,
-    ) -> Result<Labels, String> {
+    ) -> Result<Labels, InvalidSeLinuxOption> {
         let named = options(pod, container);
-        let part = |field: &str, text: Option<&String>, marks: &str| {
+        let part = |field: &'static str, text: Option<&String>, marks: &'static str| {
             let fits = |it: char| it.is_ascii_alphanumeric() || marks.contains(it);
             match text.filter(|text| !text.is_empty()) {
-                Some(text) if !text.chars().all(fits) => Err(format!(
-                    "seLinuxOptions.{field}: {text:?} may have only letters, digits and any of {marks:?}"
-                )),
+                Some(text) if !text.chars().all(fits) => Err(InvalidSeLinuxOption {
+                    field,
+                    value: text.clone(),
+                    allowed: marks,
+                }),
                 text => Ok(text.cloned()),
             }
         };
@@ -214,7 +225,9 @@ mod tests {
         spec["containers"] = json!([{"name": "a", "securityContext": own}]);
         let pod = pod(spec);
         let policy = Policy::read(contexts).unwrap();
-        let labels = policy.labels(&pod, &containers(&pod)[0].container, [1, 2])?;
+        let labels = policy
+            .labels(&pod, &containers(&pod)[0].container, [1, 2])
+            .map_err(|error| error.to_string())?;
         let process = labels.process.map_or("-".to_owned(), |it| it.to_string());
         Ok(format!("{process} {}", labels.files))
     }

@@ -162,7 +162,7 @@ fn a_device_is_one_containers() {
     assert_eq!(again, first, "it keeps what it has");
     let second = ledger.take(&order("p2", "app", 2, &none), &[]);
     assert_eq!(
-        second.unwrap_err(),
+        second.unwrap_err().to_string(),
         "requested number of devices unavailable for example.com/dongle. Requested: 2, Available: 1"
     );
     ledger.give_back("p1");
@@ -191,7 +191,10 @@ fn devices_follow_their_plugin() {
     ledger.list(DONGLE, BTreeMap::from([("b".to_owned(), true)]));
     assert_eq!(ledger.health("p")["app"][DONGLE]["a"], Health::Unhealthy);
     assert_eq!(
-        ledger.offer(&order("p", "app", 1, &none)).unwrap_err(),
+        ledger
+            .offer(&order("p", "app", 1, &none))
+            .unwrap_err()
+            .to_string(),
         "previously allocated devices are no longer healthy; cannot allocate unhealthy devices example.com/dongle"
     );
 
@@ -199,7 +202,10 @@ fn devices_follow_their_plugin() {
     assert_eq!(ledger.amounts()[DONGLE], (1, 0));
     assert_eq!(ledger.health("p")["app"][DONGLE]["a"], Health::Unknown);
     assert_eq!(
-        ledger.offer(&order("q", "app", 1, &none)).unwrap_err(),
+        ledger
+            .offer(&order("q", "app", 1, &none))
+            .unwrap_err()
+            .to_string(),
         "no healthy devices present; cannot allocate unhealthy devices example.com/dongle"
     );
     let later = |seconds| now + SignedDuration::from_secs(seconds);
@@ -208,7 +214,10 @@ fn devices_follow_their_plugin() {
     ledger.forget(DONGLE);
     assert!(ledger.manages(DONGLE), "a pod still has one");
     assert_eq!(
-        ledger.offer(&order("q", "app", 1, &none)).unwrap_err(),
+        ledger
+            .offer(&order("q", "app", 1, &none))
+            .unwrap_err()
+            .to_string(),
         "cannot allocate unregistered device example.com/dongle"
     );
 }

@@ -17,6 +17,7 @@ fn read(bytes: &[u8]) -> Result<Manifest, String> {
         "node-1",
         Timestamp::UNIX_EPOCH,
     )
+    .map_err(|error| error.to_string())
 }
 
 #[test]

@@ -54,7 +54,7 @@ impl HeaderAddition {
         let value = Format::parse(value).map_err(|reason| super::ConfigError::Format {
             header: name.clone(),
             format: value.to_owned(),
-            reason,
+            reason: reason.to_string(),
         })?;
         Ok(HeaderAddition {
             name: Arc::from(name),

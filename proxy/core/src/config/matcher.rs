@@ -21,9 +21,9 @@ impl Regex {
     /// # Errors
     /// [`ConfigError::Regex`] where it is no expression or needs too much memory.
     pub fn new(source: &str) -> Result<Regex, ConfigError> {
-        let failed = |reason| ConfigError::Regex {
+        let failed = |error: trireme_re2::Error| ConfigError::Regex {
             pattern: source.to_owned(),
-            reason,
+            reason: error.to_string(),
         };
         let whole = trireme_re2::compile_whole(source).map_err(failed)?;
         let anywhere = trireme_re2::compile_within(source, trireme_re2::PROXY_SIZE_MAX);

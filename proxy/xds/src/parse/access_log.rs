@@ -109,9 +109,9 @@ fn file(log: &FileAccessLog) -> Outcome<AccessLog> {
         Some(file_access_log::AccessLogFormat::Format(text)) if text.is_empty() => {
             AccessLogFormat::Default
         }
-        Some(file_access_log::AccessLogFormat::Format(text)) => {
-            AccessLogFormat::Text(Format::parse(text).map_err(|error| refused("format", error))?)
-        }
+        Some(file_access_log::AccessLogFormat::Format(text)) => AccessLogFormat::Text(
+            Format::parse(text).map_err(|error| refused("format", error.to_string()))?,
+        ),
         Some(file_access_log::AccessLogFormat::JsonFormat(fields)) => {
             json(fields).at("json_format")?
         }
@@ -176,7 +176,7 @@ pub(super) fn text(format: &core::SubstitutionFormatString) -> Outcome<Format> {
         }
         None => return Err(reason("must have a format")),
     };
-    Format::parse(&text).map_err(|error| refused("text_format", error))
+    Format::parse(&text).map_err(|error| refused("text_format", error.to_string()))
 }
 
 /// Envoy writes the members in the order of their keys.
@@ -189,7 +189,7 @@ fn json(fields: &google::Struct) -> Outcome<AccessLogFormat> {
                 "must be text; nested objects are not supported by this proxy",
             ));
         };
-        let format = Format::parse(text).map_err(|error| refused(name, error))?;
+        let format = Format::parse(text).map_err(|error| refused(name, error.to_string()))?;
         members.push((Arc::from(name.as_str()), format));
     }
     members.sort_by(|one: &(Arc<str>, Format), other| one.0.cmp(&other.0));

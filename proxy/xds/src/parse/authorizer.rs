@@ -29,7 +29,8 @@ fn timeout(given: Option<&google::Duration>, default: Duration) -> Outcome<Durat
 }
 
 pub(super) fn header(message: &core::HeaderValue) -> Outcome<(HeaderName, Format)> {
-    let value = Format::parse(&message.value).map_err(|error| refused("value", error))?;
+    let value =
+        Format::parse(&message.value).map_err(|error| refused("value", error.to_string()))?;
     Ok((header_name(&message.key).at("key")?, value))
 }
 

@@ -123,7 +123,11 @@ fn collector(provider: &trace::tracing::Http) -> Outcome<Collector> {
 
 fn tag(message: &CustomTag) -> Outcome<SpanTag> {
     use custom_tag::Type;
-    let formatted = |format: &str| Format::parse(format).map(TagSource::Format).map_err(reason);
+    let formatted = |format: &str| {
+        Format::parse(format)
+            .map(TagSource::Format)
+            .map_err(|error| reason(error.to_string()))
+    };
     let (source, default) = match &message.r#type {
         Some(Type::Literal(it)) => (TagSource::Format(Format::text(&it.value)), ""),
         Some(Type::Value(format)) => (formatted(format)?, ""),
@@ -217,5 +221,5 @@ fn expression(source: &str) -> Outcome<Format> {
                 "{source:?} is no text, header or attribute that this proxy knows"
             ))
         })?;
-    Format::parse(&format).map_err(|error| refused("header", error))
+    Format::parse(&format).map_err(|error| refused("header", error.to_string()))
 }

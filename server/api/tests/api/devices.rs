@@ -339,7 +339,7 @@ fn selectors_see_attributes_and_capacities_by_domain() {
         let selector = devices::Selector::compile(expression).unwrap();
         assert!(!selector.is_too_costly(), "{expression}");
         assert_eq!(
-            selector.picks(&device).0,
+            selector.picks(&device).0.map_err(|error| error.to_string()),
             wanted.map_err(str::to_owned),
             "{expression}"
         );

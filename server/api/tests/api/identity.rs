@@ -316,7 +316,7 @@ async fn others_say_who_users_are() {
     // One with faults changes nothing.
     let mut wrong = file.clone();
     wrong["jwt"][0]["issuer"]["audiences"] = json!([]);
-    let faults = cluster.api.believe(&wrong.to_string()).unwrap_err();
+    let faults = cluster.api.believe(&wrong.to_string()).unwrap_err().errors;
     assert!(
         faults[0].starts_with("jwt[0].issuer.audiences"),
         "{faults:?}"

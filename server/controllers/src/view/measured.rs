@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
+use trireme_model::aggregation::RequestError;
 
 use super::{Object, View};
 use crate::key::ObjectKey;
@@ -32,7 +33,7 @@ pub struct Question {
 }
 
 /// Thousandths by the names of the objects that were measured, or why there are none.
-pub type Answer = Result<Vec<(String, i64)>, String>;
+pub type Answer = Result<Vec<(String, i64)>, RequestError>;
 
 /// Of all pods that autoscalers look at.
 #[derive(Clone, Debug)]

@@ -5,6 +5,7 @@ use trireme_controllers::ObjectKey;
 use trireme_model::kinds;
 
 use super::World;
+use super::invariants::Violation;
 
 /// Nodes give a sign of life as often as this: often enough for a node to count as well beside one that is silent.
 const BEAT: SignedDuration = SignedDuration::from_secs(4);
@@ -62,7 +63,7 @@ impl World {
     ///
     /// # Errors
     /// Who does.
-    pub fn rests(&mut self, seconds: i64) -> Result<(), String> {
+    pub fn rests(&mut self, seconds: i64) -> Result<(), Violation> {
         self.settle();
         let before = self.authors.clone();
         self.restart();
@@ -74,7 +75,10 @@ impl World {
             true => Ok(()),
             false => {
                 let last = self.events.last();
-                Err(format!("{} wrote again, {last:?}", busy.join(", ")))
+                Err(Violation::NotQuiescent {
+                    writers: busy.join(", "),
+                    last_event: format!("{last:?}"),
+                })
             }
         }
     }

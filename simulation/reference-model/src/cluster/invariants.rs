@@ -7,6 +7,48 @@ use trireme_model::{kinds, metallb};
 
 use super::{World, at, is_ready};
 
+/// An invariant that the simulated cluster violates.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Violation {
+    #[error("{app}: {count} wanted of {replicas} + {surge}")]
+    TooManyDesired {
+        app: String,
+        count: i64,
+        replicas: i64,
+        surge: i64,
+    },
+    #[error("{app}: {count} pods of {replicas} + {surge}")]
+    TooManyPods {
+        app: String,
+        count: i64,
+        replicas: i64,
+        surge: i64,
+    },
+    #[error("{app}: {count} ready of {replicas} - {unavailable}")]
+    TooFewReady {
+        app: String,
+        count: i64,
+        replicas: i64,
+        unavailable: i64,
+    },
+    #[error("pod {uid} was bound {count} times")]
+    BoundRepeatedly { uid: String, count: u32 },
+    #[error("{address} is the address of {first} and {second}")]
+    SharedAddress {
+        address: String,
+        first: String,
+        second: String,
+    },
+    #[error("{used} millicores on {node} of {allocatable}")]
+    Overcommitted {
+        node: String,
+        used: i64,
+        allocatable: i64,
+    },
+    #[error("{writers} wrote again, {last_event}")]
+    NotQuiescent { writers: String, last_event: String },
+}
+
 /// How far a rollout may go.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
@@ -20,7 +62,7 @@ fn belongs(object: &Value, app: &str) -> bool {
 }
 
 /// A Deployment's sizes, pods and readiness, while its pods get ready and nobody else takes any.
-pub fn within_bounds(world: &World, app: &str, bounds: Bounds) -> Result<(), String> {
+pub fn within_bounds(world: &World, app: &str, bounds: Bounds) -> Result<(), Violation> {
     let Bounds {
         replicas,
         surge,
@@ -32,7 +74,12 @@ pub fn within_bounds(world: &World, app: &str, bounds: Bounds) -> Result<(), Str
         .filter_map(|set| set["spec"]["replicas"].as_i64())
         .sum();
     if sizes > replicas + surge {
-        return Err(format!("{app}: {sizes} wanted of {replicas} + {surge}"));
+        return Err(Violation::TooManyDesired {
+            app: app.to_owned(),
+            count: sizes,
+            replicas,
+            surge,
+        });
     }
     let pods: Vec<&Value> = world
         .active_pods()
@@ -40,34 +87,48 @@ pub fn within_bounds(world: &World, app: &str, bounds: Bounds) -> Result<(), Str
         .filter(|pod| belongs(pod, app))
         .collect();
     if pods.len() as i64 > replicas + surge {
-        let pods = pods.len();
-        return Err(format!("{app}: {pods} pods of {replicas} + {surge}"));
+        return Err(Violation::TooManyPods {
+            app: app.to_owned(),
+            count: pods.len() as i64,
+            replicas,
+            surge,
+        });
     }
     let ready = pods.iter().filter(|pod| is_ready(pod)).count() as i64;
     if ready < replicas - unavailable {
-        return Err(format!(
-            "{app}: {ready} ready of {replicas} - {unavailable}"
-        ));
+        return Err(Violation::TooFewReady {
+            app: app.to_owned(),
+            count: ready,
+            replicas,
+            unavailable,
+        });
     }
     Ok(())
 }
 
 /// No pod was ever given two nodes.
-pub fn bound_once(world: &World) -> Result<(), String> {
+pub fn bound_once(world: &World) -> Result<(), Violation> {
     match world.binds.iter().find(|(_, count)| **count > 1) {
-        Some((uid, count)) => Err(format!("pod {uid} was bound {count} times")),
+        Some((uid, count)) => Err(Violation::BoundRepeatedly {
+            uid: uid.clone(),
+            count: u32::from(*count),
+        }),
         None => Ok(()),
     }
 }
 
 /// No address out of a pool is two Services'.
-pub fn addresses_are_single(world: &World) -> Result<(), String> {
+pub fn addresses_are_single(world: &World) -> Result<(), Violation> {
     let mut owners: BTreeMap<&str, Value> = BTreeMap::new();
     for service in world.all(kinds::SERVICE) {
         for address in metallb::held(service) {
             let name = at(service, "/metadata/name");
             if let Some(other) = owners.insert(address, name.clone()) {
-                return Err(format!("{address} is the address of {other} and {name}"));
+                return Err(Violation::SharedAddress {
+                    address: address.to_owned(),
+                    first: other.to_string(),
+                    second: name.to_string(),
+                });
             }
         }
     }
@@ -84,7 +145,7 @@ fn millicores(quantity: &Value) -> i64 {
 }
 
 /// No node runs pods that ask for more cores than it has.
-pub fn not_overcommitted(world: &World) -> Result<(), String> {
+pub fn not_overcommitted(world: &World) -> Result<(), Violation> {
     let mut used: BTreeMap<String, i64> = BTreeMap::new();
     for pod in world.active_pods() {
         if let Some(node) = at(pod, "/spec/nodeName").as_str() {
@@ -98,7 +159,11 @@ pub fn not_overcommitted(world: &World) -> Result<(), String> {
         let has = millicores(&at(node, "/status/allocatable/cpu"));
         let used = used.get(name).copied().unwrap_or_default();
         if used > has {
-            return Err(format!("{used} millicores on {name} of {has}"));
+            return Err(Violation::Overcommitted {
+                node: name.to_owned(),
+                used,
+                allocatable: has,
+            });
         }
     }
     Ok(())

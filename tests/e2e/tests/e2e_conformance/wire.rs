@@ -130,7 +130,7 @@ impl Wire {
         if let Some((media_type, body)) = body {
             headers.push_str(&format!("content-type: {media_type}\r\n"));
             bytes = match media_type {
-                PROTOBUF => protobuf::encode(body).map_err(anyhow::Error::msg)?,
+                PROTOBUF => protobuf::encode(body)?,
                 _ => body.to_string().into_bytes(),
             };
         }
@@ -244,7 +244,7 @@ impl Read for Answer {
 
 fn decode(media_type: &str, bytes: &[u8]) -> Result<Value> {
     match media_type.starts_with(PROTOBUF) {
-        true => protobuf::decode(bytes).map_err(anyhow::Error::msg),
+        true => Ok(protobuf::decode(bytes)?),
         false => serde_json::from_slice(bytes)
             .with_context(|| format!("{media_type}: {}", String::from_utf8_lossy(bytes))),
     }

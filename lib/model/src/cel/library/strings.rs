@@ -122,7 +122,7 @@ fn regex<'c>(
     meter.work(visits(cost) / VISITS_PER_STEP)?;
     pattern::compile(source)
         .map(Cow::Owned)
-        .map_err(Fault::Error)
+        .map_err(|error| Fault::Error(error.to_string()))
 }
 
 /// An index as one, if it is not beyond the end.

@@ -169,7 +169,7 @@ fn schedule(spec: &Value, errors: &mut Errors) {
         };
         errors.push(FieldError::invalid(PATH, given, detail));
     } else if let Err(fault) = Schedule::parse(given) {
-        errors.push(FieldError::invalid(PATH, given, fault));
+        errors.push(FieldError::invalid(PATH, given, fault.to_string()));
     }
     let Some(name) = zone.as_str() else { return };
     let detail = match name {

@@ -47,7 +47,7 @@ impl Rules for ConfigMap {
             errors.push(FieldError::too_long("[]", CONTENT_MAX_BYTES));
         }
         if let Some(Err(fault)) = MeshConfig::text_of(object).map(MeshConfig::check) {
-            errors.push(FieldError::invalid("data[mesh]", "", fault));
+            errors.push(FieldError::invalid("data[mesh]", "", fault.to_string()));
         }
         if scheduler::is_configuration(object) {
             errors.extend(Schedulers::of_config_map(object).1.errors);

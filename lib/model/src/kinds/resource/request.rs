@@ -134,7 +134,7 @@ pub(super) fn selectors(holder: &Place<'_>, errors: &mut Errors) {
                 FieldError::too_long(expression.path, EXPRESSION_MAX_BYTES)
             }
             text => match Selector::compile(text) {
-                Err(why) => expression.invalid(why),
+                Err(why) => expression.invalid(why.to_string()),
                 Ok(it) if it.is_too_costly() => {
                     FieldError::forbidden(expression.path, "too complex, exceeds cost limit")
                 }

@@ -105,7 +105,9 @@ fn backend(named: &Reference, path: &str, report: &mut Report) {
 }
 
 fn regex(text: &str) -> Result<(), String> {
-    trireme_re2::compile_whole(text).map(drop)
+    trireme_re2::compile_whole(text)
+        .map(drop)
+        .map_err(|error| error.to_string())
 }
 
 fn plain_path(text: &str) -> Result<(), String> {

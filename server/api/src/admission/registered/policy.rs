@@ -142,7 +142,11 @@ pub(super) async fn change(
                     let what = (subject.kind.plural(), review.subresource());
                     Err(format!("policies cannot change {}/{}", what.0, what.1))
                 }
-                Match::Yes => policy.rules.mutate(&subject.kind, data).map(Some),
+                Match::Yes => policy
+                    .rules
+                    .mutate(&subject.kind, data)
+                    .map(Some)
+                    .map_err(|error| error.to_string()),
                 Match::No => Ok(None),
                 Match::Fault(why) => Err(why),
             }

@@ -86,8 +86,12 @@ pub(super) fn wanted<'a>(
     let Some(kind) = constraints.kind(&request(review), kinds) else {
         return Ok(None);
     };
-    let selected = constraints.selects_namespace(namespace)?
-        && constraints.selects_object(review.object(), review.old())?;
+    let selected = constraints
+        .selects_namespace(namespace)
+        .map_err(|error| error.to_string())?
+        && constraints
+            .selects_object(review.object(), review.old())
+            .map_err(|error| error.to_string())?;
     Ok(selected.then_some(kind))
 }
 

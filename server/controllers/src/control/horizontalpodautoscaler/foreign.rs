@@ -107,7 +107,7 @@ pub(super) fn heard(
     let said = question(view.kinds(), namespace, pods, metric);
     let said = said.and_then(|question| view.answer(&question));
     let answer = match said {
-        Some(answer) => answer.clone(),
+        Some(answer) => answer.clone().map_err(|error| error.to_string()),
         None => Err(format!(
             "no {api} metrics API ({api}.metrics.k8s.io) registered"
         )),

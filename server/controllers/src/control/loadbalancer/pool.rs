@@ -85,7 +85,7 @@ fn choose<'a>(
     key: &ObjectKey,
     service: &Service,
 ) -> Result<(Ipv4Addr, &'a IpAddressPool), String> {
-    let wanted = metallb::wanted_addresses(service)?;
+    let wanted = metallb::wanted_addresses(service).map_err(|error| error.to_string())?;
     let mut pools = pools(view, service);
     match metallb::wanted_pool(service) {
         Some(name) => {

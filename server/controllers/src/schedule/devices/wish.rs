@@ -10,7 +10,7 @@ use k8s_openapi::api::resource::v1::{
     DeviceCapacity, DeviceClass, DeviceConstraint, DeviceSubRequest, ExactDeviceRequest,
     ResourceClaim,
 };
-use trireme_model::devices::Selector;
+use trireme_model::devices::{Selector, SelectorError};
 use trireme_model::quantity::{Format, Quantity};
 
 use super::Lack;
@@ -24,7 +24,7 @@ use crate::view::View;
 pub(super) type Selectors = RefCell<BTreeMap<String, Rc<Compiled>>>;
 
 pub(super) struct Compiled {
-    selector: Result<Selector, String>,
+    selector: Result<Selector, SelectorError>,
     /// By device; no more than the plan's [`Effort`] has paid for.
     answers: RefCell<BTreeMap<usize, bool>>,
 }
@@ -154,7 +154,7 @@ impl Wish {
 
     /// Whether it means the device, be that free or not.
     pub fn selects(&self, number: usize, offer: &Offer, effort: &Effort) -> Result<bool, Lack> {
-        let fault = |why: &String| {
+        let fault = |why: &SelectorError| {
             let detail = format!(
                 "with device {} of {}",
                 offer.device().name,
