@@ -61,8 +61,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     let listener = TcpListener::bind(options.listen)
         .await
         .with_context(|| format!("listening at {}", options.listen))?;
-    tracing::info!(listen = %options.listen, servers = ?options.servers, "balancing");
     let configured: Vec<String> = options.servers.iter().map(ToString::to_string).collect();
+    tracing::info!(listen = %options.listen, servers = %configured.join(","), "balancing");
     let tracker = member_tracker(&configured, options.state_file)?;
     let mut known = tracker.known_servers();
     let first = known

@@ -252,7 +252,7 @@ fn keep_servers_saved(
     let save = move |known: &KnownServers| {
         let mut joined = joined.clone();
         joined.servers.update(known);
-        tracing::info!(servers = ?joined.servers.servers, "updated the server list");
+        tracing::info!(servers = %joined.servers.servers.join(","), "updated the server list");
         let text = serde_json::to_string_pretty(&joined)?;
         let written = directory.write("node.json", &text);
         written.map_err(std::io::Error::other)

@@ -66,7 +66,7 @@ impl Backends {
 
     pub fn update(&mut self, known: &KnownServers) {
         let ranked = ranked(known, &self.configured, self.listen);
-        tracing::info!(members = ?known.members, others = ?known.others, "updated the server list");
+        tracing::info!(members = %known.members.join(","), others = %known.others.join(","), "updated the server list");
         let mut before = std::mem::take(&mut self.checked);
         let backends = ranked.into_iter().map(|(address, rank)| {
             let entry = before.remove(&address).unwrap_or_else(|| {

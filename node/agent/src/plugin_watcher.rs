@@ -59,6 +59,15 @@ enum Name {
     Devices(String),
 }
 
+impl std::fmt::Display for Name {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Name::Storage(name) => write!(f, "{name} (CSI)"),
+            Name::Devices(name) => write!(f, "{name} (DRA)"),
+        }
+    }
+}
+
 /// A driver that was taken, with its name.
 enum Taken {
     Storage(String, csi::registration::Met),
@@ -165,7 +174,7 @@ impl Plugins {
         self.plugins = kept;
         for (path, plugin) in gone {
             let Some(name) = &plugin.name else { continue };
-            tracing::info!(driver = ?name, "a driver has left");
+            tracing::info!(driver = %name, "a driver has left");
             match name {
                 Name::Storage(_) if self.plugins.values().any(|it| it.name == plugin.name) => {}
                 Name::Storage(name) => self.storage.leave(&watcher.volumes, name),
@@ -228,7 +237,7 @@ impl Plugins {
         plugin.pause = RETRY_FIRST;
         let is_new = plugin.name.is_none();
         if is_new {
-            tracing::info!(driver = ?name, "a driver has come");
+            tracing::info!(driver = %name, "a driver has come");
         }
         plugin.name = Some(name);
         is_new

@@ -145,6 +145,18 @@ pub struct Shortage {
     pub threshold: u64,
 }
 
+impl std::fmt::Display for Shortage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{}: {} available, threshold {}",
+            self.signal.resource(),
+            self.available,
+            self.threshold
+        )
+    }
+}
+
 /// What a pod's containers and volumes take now.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {

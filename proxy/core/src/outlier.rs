@@ -76,6 +76,26 @@ pub enum Change {
     },
 }
 
+impl std::fmt::Display for Change {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Change::Ejected { host, reason } => {
+                let reason = match reason {
+                    Reason::Consecutive5xx => "consecutive 5xx responses",
+                    Reason::ConsecutiveGatewayFailure => "consecutive gateway failures",
+                    Reason::ConsecutiveLocalOriginFailure => "consecutive local origin failures",
+                    Reason::SuccessRate => "success rate",
+                    Reason::SuccessRateLocalOrigin => "local origin success rate",
+                    Reason::FailurePercentage => "failure percentage",
+                    Reason::FailurePercentageLocalOrigin => "local origin failure percentage",
+                };
+                write!(f, "ejected host {} ({reason})", host.address)
+            }
+            Change::Returned { host } => write!(f, "host {} is no longer ejected", host.address),
+        }
+    }
+}
+
 /// Counters.
 #[derive(Debug, Default)]
 pub struct Counters {

@@ -35,8 +35,10 @@ pub enum CallError {
     Broken(String),
     #[error("it answered {0}")]
     Status(StatusCode),
-    #[error("it answered gRPC status {0:?}")]
-    Grpc(Option<HeaderValue>),
+    #[error("it answered gRPC status {}", String::from_utf8_lossy(.0.as_bytes()))]
+    Grpc(HeaderValue),
+    #[error("the response has no gRPC status")]
+    NoGrpcStatus,
     #[error("{0} is malformed")]
     Malformed(&'static str),
 }
@@ -122,7 +124,9 @@ pub async fn grpc<M: Message + Default>(
         .get("grpc-status")
         .or(head.headers.get("grpc-status"));
     if status.is_none_or(|it| it != "0") {
-        return Err(CallError::Grpc(status.cloned()));
+        return Err(status
+            .cloned()
+            .map_or(CallError::NoGrpcStatus, CallError::Grpc));
     }
     let message = match body.split_first_chunk::<PREFIX_BYTES>() {
         Some(([0, length @ ..], rest)) if u32::from_be_bytes(*length) as usize == rest.len() => {
@@ -176,7 +180,7 @@ async fn exchange(
             }
             Progress::Head(received) => break received,
             Progress::Failed(Failure::Broken(how, why)) => {
-                return Err(CallError::Broken(format!("{how:?} {why}")));
+                return Err(CallError::Broken(format!("{} {why}", how.text())));
             }
             Progress::Failed(_) => {
                 return Err(CallError::Broken(

@@ -173,7 +173,7 @@ impl Running {
                     self.authorizer = Some(authorizer);
                 }
                 Effect::Judged(verdict) => self.http.judged(self.exchange.head(), &verdict),
-                Effect::Ejected(change) => tracing::debug!(?change, "outlier"),
+                Effect::Ejected(change) => tracing::debug!(%change, "outlier"),
             }
         }
         self.effects.clear();

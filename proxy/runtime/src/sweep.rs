@@ -19,7 +19,7 @@ pub async fn run(shared: Arc<Shared>) {
         let pause = match shared.live().next_sweep() {
             Some(due) if due <= now => {
                 for change in shared.live().sweep(now, &mut rng) {
-                    tracing::debug!(?change, "outlier");
+                    tracing::debug!(%change, "outlier");
                 }
                 continue;
             }

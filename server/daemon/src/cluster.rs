@@ -136,7 +136,11 @@ impl Cluster for ClusterService {
                 return Err(Status::invalid_argument("role is neither SERVER nor NODE"));
             }
         }
-        tracing::info!(name = request.name, role = ?request.role(), "joined");
+        tracing::info!(
+            name = request.name,
+            role = request.role().as_str_name(),
+            "joined"
+        );
         Ok(Response::new(reply))
     }
 

@@ -60,7 +60,7 @@ impl Query {
     fn only(&self, known: &[&str]) -> Result<(), Status> {
         for (name, value) in &self.0 {
             let why = if !known.contains(&name.as_str()) {
-                format!("is none of {known:?}")
+                format!("is none of {}", known.join(", "))
             } else if value.len() > MAX_TEXT_BYTES {
                 format!("is longer than {MAX_TEXT_BYTES} bytes")
             } else {

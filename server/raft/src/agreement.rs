@@ -28,6 +28,7 @@ use tonic::{Code, Status};
 use trireme_proto::raft::{DescribeRequest, Description};
 use trireme_state::{Command, FIRST_LEVEL, LEVEL, Level, Meta};
 
+use crate::describe;
 use crate::entry::Proposal;
 use crate::link::Purpose;
 use crate::machine::called_back;
@@ -234,7 +235,9 @@ impl Core {
         };
         match raised {
             Ok(Ok(_)) => tracing::info!(level, "all members have agreed on a level"),
-            Ok(Err(error)) => tracing::warn!(level, %error, "the level was not raised"),
+            Ok(Err(error)) => {
+                tracing::warn!(level, error = %describe::write(&error), "the level was not raised")
+            }
             Err(_) => {}
         }
     }
@@ -278,7 +281,7 @@ impl Core {
             match self.ask(id, member, self.agreed()).await {
                 Ok(described) => break described,
                 Err(status) if Instant::now() >= deadline => {
-                    let why = status.message();
+                    let why = describe::status(&status);
                     return Err(format!(
                         "server {member} does not say what it can apply: {why}"
                     ));

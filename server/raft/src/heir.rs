@@ -52,7 +52,7 @@ impl Core {
                         tracing::warn!(heir, "this server's disk is full: another leads now");
                     }
                     answer => {
-                        tracing::debug!(heir, ?answer, "nobody leads in this full server's place")
+                        tracing::debug!(heir, %answer, "nobody leads in this full server's place")
                     }
                 }
             }

@@ -31,6 +31,7 @@ mod applied;
 mod barrier;
 #[cfg(test)]
 mod conformance;
+mod describe;
 mod entry;
 mod error;
 mod extent;

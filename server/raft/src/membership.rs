@@ -10,6 +10,7 @@ use openraft::errors::{ClientWriteError, InitializeError, RaftError};
 use tokio::time::Instant;
 
 use crate::agreement::Release;
+use crate::describe;
 use crate::entry::Types;
 use crate::error::MembershipError;
 use crate::link::{Purpose, not_sent};
@@ -30,7 +31,9 @@ impl Core {
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
                 Err(MembershipError::Initialized)
             }
-            Err(RaftError::APIError(error)) => Err(MembershipError::Refused(error.to_string())),
+            Err(RaftError::APIError(error)) => {
+                Err(MembershipError::Refused(describe::initialize(&error)))
+            }
             Err(RaftError::Fatal(error)) => Err(MembershipError::Stopped(error.to_string())),
         }
     }
@@ -87,7 +90,7 @@ impl Core {
         let Some((leader, member)) = known.and_then(|id| Some((id, self.member(id)?))) else {
             return Ok(ChangeAnswer::NotLeader { leader: None });
         };
-        let failed = |status: tonic::Status| MembershipError::Refused(status.to_string());
+        let failed = |status: tonic::Status| MembershipError::Refused(describe::status(&status));
         let message = payload(message);
         let mut client = self.links.get(leader, &member, Purpose::Log).client();
         let limit = CHANGE_LIMIT + TRANSFER_LIMIT;
@@ -237,7 +240,7 @@ pub fn answer<T>(result: Result<T, ChangeError>) -> ChangeAnswer {
             ChangeAnswer::NotLeader { leader: None }
         }
         Err(RaftError::APIError(error)) => ChangeAnswer::Refused {
-            why: error.to_string(),
+            why: describe::write(&error),
         },
         Err(RaftError::Fatal(error)) => ChangeAnswer::Stopped {
             why: error.to_string(),

@@ -68,6 +68,18 @@ pub enum ChangeAnswer {
     Stopped { why: String },
 }
 
+impl std::fmt::Display for ChangeAnswer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            ChangeAnswer::Done => f.write_str("done"),
+            ChangeAnswer::NotLeader { .. } => f.write_str("this server is not the leader"),
+            ChangeAnswer::Refused { why } => write!(f, "rejected: {why}"),
+            ChangeAnswer::Unfinished { after_ms } => write!(f, "timed out after {after_ms} ms"),
+            ChangeAnswer::Stopped { why } => write!(f, "this server has stopped: {why}"),
+        }
+    }
+}
+
 pub fn payload<T: Form>(message: &T) -> Payload {
     Payload {
         data: encode(message),

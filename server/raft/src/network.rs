@@ -19,6 +19,7 @@ use tonic::{Code, Status};
 use trireme_proto::raft::SnapshotChunk;
 
 use crate::applied::Applied;
+use crate::describe;
 use crate::entry::{Types, Vote};
 use crate::form::encode;
 use crate::heartbeat::Heartbeats;
@@ -92,9 +93,9 @@ type RpcError = RPCError<Types>;
 
 fn rpc_error(status: Status) -> RpcError {
     if not_sent(&status) || status.code() == Code::ResourceExhausted {
-        RPCError::Unreachable(Unreachable::new(&status))
+        RPCError::Unreachable(Unreachable::from_string(describe::status(&status)))
     } else {
-        RPCError::Network(NetworkError::new(&status))
+        RPCError::Network(NetworkError::from_string(describe::status(&status)))
     }
 }
 
@@ -269,7 +270,7 @@ impl RaftNetworkV2<Types> for PeerNetwork {
             // Both end with the other: a broken connection closes the channel.
             let (sent, answer) = tokio::join!(sending, client.install_snapshot(stream));
             let answer = answer.map_err(rpc_error)?.into_inner();
-            sent.map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
+            sent.map_err(|error| RPCError::Network(NetworkError::from_string(error)))?;
             parse(&answer).map_err(rpc_error)
         };
         tokio::select! {

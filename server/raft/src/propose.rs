@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use trireme_proto::raft::Payload;
 use trireme_state::{Command, Level, Reply, Revision};
 
+use crate::describe;
 use crate::entry::Proposal;
 use crate::error::{ProposeError, ReadError};
 use crate::link::{Purpose, not_sent};
@@ -161,13 +162,14 @@ impl Core {
         match answer {
             Ok(Ok(answer)) => match parse(&answer) {
                 Ok(answer) => Ok(Attempt::Done(answer)),
-                Err(status) => Err(ProposeError::Unknown(status.to_string())),
+                Err(status) => Err(ProposeError::Unknown(describe::status(&status))),
             },
             Ok(Err(status)) if not_sent(&status) => {
                 Ok(Attempt::Retry(format!("server {leader} cannot be reached")))
             }
             Ok(Err(status)) => {
-                let why = format!("server {leader}, the leader, did not answer: {status}");
+                let cause = describe::status(&status);
+                let why = format!("server {leader}, the leader, did not answer: {cause}");
                 Err(ProposeError::Unknown(why))
             }
             Err(_) => Err(ProposeError::Unknown(format!(
@@ -210,7 +212,7 @@ impl Core {
                 leader: to.leader_id,
             },
             Err(error) => ProposeAnswer::Unknown {
-                why: error.to_string(),
+                why: describe::write(&error),
             },
         }
     }
@@ -226,7 +228,12 @@ impl Core {
         }
         let full = self.links.full();
         let refused = !full.is_empty() && !self.is_quorum_without(&full);
-        refused.then(|| format!("servers {full:?} are full, which leaves no quorum"))
+        refused.then(|| {
+            format!(
+                "servers {} are full, which leaves no quorum",
+                describe::list(&full)
+            )
+        })
     }
 
     /// Whether the voters are a quorum also without these.
@@ -307,10 +314,10 @@ impl Core {
         let limit = deadline.min(Instant::now() + 2 * self.timing.election());
         match tokio::time::timeout_at(limit, client.read_index(Payload::default())).await {
             Ok(Ok(answer)) => parse(answer.get_ref()).unwrap_or_else(|status| ReadAnswer::Failed {
-                why: status.to_string(),
+                why: describe::status(&status),
             }),
             Ok(Err(status)) => ReadAnswer::Failed {
-                why: status.to_string(),
+                why: describe::status(&status),
             },
             Err(_) => ReadAnswer::Failed {
                 why: format!("server {leader} did not answer in time"),
@@ -330,7 +337,7 @@ impl Core {
                 }
             }
             Ok(Err(error)) => ReadAnswer::Failed {
-                why: error.to_string(),
+                why: describe::raft(&error, describe::read),
             },
             Err(_) => {
                 let why = format!("no quorum answered within {} ms", limit.as_millis());

@@ -562,8 +562,9 @@ impl Inner {
                         key,
                         value,
                     } => batch.put_cf(&log, key, value),
-                    other => {
-                        let message = format!("not to be written with a snapshot: {other:?}");
+                    _ => {
+                        let message =
+                            "only metadata and log entries can be written with a snapshot";
                         return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
                     }
                 }

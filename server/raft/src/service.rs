@@ -14,6 +14,7 @@ use trireme_proto::raft::{DescribeRequest, Description, Payload, Payloads, Snaps
 use trireme_state::Level;
 
 use crate::agreement::Release;
+use crate::describe;
 use crate::dial::{PeerStream, buffered};
 use crate::entry::Types;
 use crate::link::{ADDRESSEE, FORMS, MAX_MESSAGE_BYTES, REFUSED};
@@ -50,6 +51,7 @@ impl RaftService {
         if addressee.as_bytes() == id.as_bytes() {
             return Ok(());
         }
+        let addressee = String::from_utf8_lossy(addressee.as_bytes());
         let why = format!("meant for server {addressee:?}, and this is server {id}");
         Err(Status::new(REFUSED, why))
     }
@@ -122,7 +124,7 @@ impl Raft for RaftService {
                     Some(message)
                 }
                 Err(status) => {
-                    tracing::debug!(%status, "a stream of entries ended");
+                    tracing::debug!(status = %describe::status(&status), "a stream of entries ended");
                     None
                 }
             };

@@ -11,6 +11,7 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 
+use crate::describe;
 use crate::entry::LogId;
 use crate::replica::Core;
 
@@ -39,7 +40,9 @@ impl Core {
                 let second_step = ChangeMembers::AddVoterIds(BTreeSet::new());
                 match self.raft.change_membership(second_step, false).await {
                     Ok(_) => tracing::info!("finished a change of the voters that was half done"),
-                    Err(error) => tracing::debug!(%error, "a change of the voters is half done"),
+                    Err(error) => {
+                        tracing::debug!(error = %describe::raft(&error, describe::write), "a change of the voters is half done")
+                    }
                 }
             }
             before = half_done;

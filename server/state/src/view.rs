@@ -11,7 +11,7 @@ use bytes::Bytes;
 pub enum StateError {
     #[error("reading the store: {0}")]
     Storage(String),
-    #[error("the store holds a malformed record: {what} at {key:?}")]
+    #[error("the store holds a malformed record: {what} at \"{}\"", .key.escape_ascii())]
     Corrupt { what: &'static str, key: Bytes },
 }
 

@@ -18,7 +18,7 @@ pub enum KubeconfigError {
     )]
     NoCurrentContext { files: String },
 
-    #[error("{kind} {name:?} is not defined in kubeconfig {files}, which has {defined:?}")]
+    #[error("{kind} {name:?} is not defined in kubeconfig {files}, which has {}", names(.defined))]
     Undefined {
         kind: &'static str,
         name: String,
@@ -44,4 +44,13 @@ pub enum KubeconfigError {
         command: PathBuf,
         cause: String,
     },
+}
+
+/// Returns a comma-separated list of quoted names, or `none`.
+fn names(names: &[String]) -> String {
+    let quoted: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();
+    match quoted.is_empty() {
+        true => "none".to_owned(),
+        false => quoted.join(", "),
+    }
 }

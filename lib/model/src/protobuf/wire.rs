@@ -25,7 +25,8 @@ impl<'a> Raw<'a> {
         match self {
             Raw::Bytes(bytes) => Ok(bytes),
             other => Err(format!(
-                "protobuf: wrong wire type for a message or text: {other:?}"
+                "protobuf: wrong wire type for a message or text: {}",
+                other.wire_type()
             )),
         }
     }

@@ -125,14 +125,14 @@ async fn make_room(manager: &Arc<EvictionManager>, mut shortage: Shortage) -> bo
         .map(|((_, seen), usage)| (&*seen.given, usage))
         .collect();
     let Some((index, outcome)) = eviction::victim(&shortage, &pods) else {
-        tracing::warn!(?shortage, "the node is short, and no pod can be made to go");
+        tracing::warn!(%shortage, "the node is short, and no pod can be made to go");
         return false;
     };
     let (handle, seen) = &living[index];
     tracing::warn!(
         pod = seen.pod.metadata.name,
         namespace = seen.pod.metadata.namespace,
-        ?shortage,
+        %shortage,
         "evicting"
     );
     let _ = handle

@@ -46,7 +46,7 @@ pub fn shim_main(args: &[String]) -> i32 {
         ["pid-init", cgroup, users] => pid_init::run(cgroup, Some(Path::new(users)), control),
         ["namespaces", directory, order] => namespaces::run(Path::new(directory), order, control),
         _ => {
-            eprintln!("unknown shim subcommand {words:?}");
+            eprintln!("unknown shim subcommand {:?}", words.join(" "));
             2
         }
     }

@@ -16,6 +16,17 @@ pub(super) struct Front<A> {
     pub port: u16,
 }
 
+impl<A: Address> Front<A> {
+    /// Describes the frontend for a log message. `Display` writes the nftables syntax instead.
+    fn describe(&self) -> String {
+        let (protocol, port) = (self.protocol.name(), self.port);
+        match self.address {
+            Some(address) => format!("{protocol} port {port} of {address}"),
+            None => format!("{protocol} port {port} of the node"),
+        }
+    }
+}
+
 /// An element's key, in the map its variant names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Key<A> {
@@ -172,13 +183,17 @@ impl<A: Address> Desired<A> {
             self.lead(rule, Key::Front(front(Some(*address), rule.port)), inside);
         }
         for address in &rule.external_ips {
-            let key = Key::Front(front(Some(*address), rule.port));
+            let front = front(Some(*address), rule.port);
             if rule.guarded_ips.contains(address)
                 || !allocated.contains(&(*address, rule.protocol, rule.port))
             {
-                self.lead(rule, key, outside);
+                self.lead(rule, Key::Front(front), outside);
             } else {
-                let conflict = format!("{}: {key:?} is allocated to another Service", rule.name);
+                let conflict = format!(
+                    "{}: {} is allocated to another Service",
+                    rule.name,
+                    front.describe()
+                );
                 self.conflicts.push(conflict);
             }
         }
@@ -208,8 +223,11 @@ impl<A: Address> Desired<A> {
             return;
         };
         if self.elements.contains_key(&key) {
-            self.conflicts
-                .push(format!("{}: {key:?} belongs to another service", rule.name));
+            self.conflicts.push(format!(
+                "{}: {} belongs to another service",
+                rule.name,
+                front.describe()
+            ));
             return;
         }
         let chain = match u32::try_from(choice.among.len()) {

@@ -96,7 +96,7 @@ pub struct Received {
 #[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum SendError {
     /// The stream ended before its time.
-    #[error("the stream ended: {0:?}")]
+    #[error("the stream ended: {0}")]
     Lost(Lost),
     /// The request's own body failed.
     #[error("the request's body failed")]

@@ -59,7 +59,7 @@ pub struct Options {
 #[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum Broken {
     /// The peer's fault.
-    #[error("{1} ({0:?})")]
+    #[error("{1} ({0})")]
     Protocol(Reason, &'static str),
     /// The connection's.
     #[error("{0}")]

@@ -32,22 +32,26 @@ const SMALL_BYTES: usize = 256;
 const JOINED_BYTES: usize = 16 * 1024;
 
 /// What ended a stream before its time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Lost {
     /// The peer reset it.
+    #[error("reset by the peer with {0}")]
     Reset(Reason),
     /// The peer did not look at it: it may be sent again.
+    #[error("refused by the peer")]
     Refused,
     /// The peer broke the rules.
+    #[error("protocol error: {0}")]
     Protocol(&'static str),
     /// The connection is gone.
+    #[error("connection lost: {0}")]
     Connection(io::ErrorKind),
 }
 
 impl Lost {
     pub(super) fn body(self) -> BodyError {
         match self {
-            Self::Reset(reason) => BodyError::Reset(format!("{reason:?}")),
+            Self::Reset(reason) => BodyError::Reset(reason.to_string()),
             Self::Refused => BodyError::Reset("refused".into()),
             Self::Protocol(_) => BodyError::Length,
             Self::Connection(kind) => BodyError::Connection(kind),

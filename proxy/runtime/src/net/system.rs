@@ -177,7 +177,8 @@ pub(super) async fn connect(
             raw.set_ip_transparent_v6(true)
         };
         if let Err(error) = socket.bind(source) {
-            tracing::debug!(%error, ?transparent, %source, "cannot keep the source address");
+            let transparent_error = transparent.err().map(tracing::field::display);
+            tracing::debug!(%error, transparent_error, %source, "cannot keep the source address");
         }
     }
     if let Some(keepalive) = options.keepalive {

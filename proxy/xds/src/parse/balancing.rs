@@ -329,7 +329,8 @@ fn extension(message: &proto::LoadBalancingPolicy, cluster: &mut Cluster) -> Out
         unknown.push(any.type_url.clone());
     }
     Err(reason(format!(
-        "none of the policies {unknown:?} is supported by this proxy"
+        "none of the policies [{}] is supported by this proxy",
+        unknown.join(", ")
     )))
 }
 

@@ -301,7 +301,11 @@ impl Controller for LoadBalancers {
             (!wanted.is_empty()).then_some(ingress);
         let mut intent = Intent::new(
             NAME,
-            format!("service {key} is reached at {wanted:?} and says {published:?}"),
+            format!(
+                "service {key} is reached at [{}] and says [{}]",
+                wanted.join(", "),
+                published.join(", ")
+            ),
             Action::UpdateStatus {
                 kind: kinds::SERVICE.clone(),
                 object: object_value(&updated),

@@ -23,7 +23,8 @@ impl Driver {
         let is_older = !has("v1.DRAPlugin");
         if is_older && !has("v1beta1.DRAPlugin") {
             return Err(format!(
-                "the driver serves {services:?}, and this node asks v1.DRAPlugin or v1beta1.DRAPlugin"
+                "the driver serves [{}], and this node asks v1.DRAPlugin or v1beta1.DRAPlugin",
+                services.join(", ")
             ));
         }
         Ok(Driver {

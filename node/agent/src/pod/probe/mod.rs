@@ -123,7 +123,8 @@ async fn run(target: &Target<'_>, command: &[String], timeout: Duration) -> Resu
             if text.is_empty() {
                 let code = output.status.exit_code;
                 return Err(Failure::Failed(format!(
-                    "command {command:?} exited with {code}"
+                    "command {:?} exited with {code}",
+                    command.join(" ")
                 )));
             }
             Err(Failure::Failed(text))

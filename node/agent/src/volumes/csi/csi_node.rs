@@ -46,12 +46,7 @@ fn labels(node: &Node, said: &Said) -> Map<String, Value> {
     for (key, value) in topologies.flat_map(|topology| &topology.segments) {
         let taken = old.and_then(|labels| labels.get(key));
         if taken.is_some_and(|taken| taken != value) || !kinds::may_label_itself(key) {
-            tracing::warn!(
-                key,
-                value,
-                ?taken,
-                "a driver's label is not put on the node"
-            );
+            tracing::warn!(key, value, taken, "a driver's label is not put on the node");
         } else {
             labels.insert(key.clone(), value.as_str().into());
         }

@@ -27,7 +27,8 @@ pub(crate) async fn meet(
         |version: &String| version.trim_start_matches('v').split('.').next() == Some("1");
     if !versions.iter().any(is_known) {
         return Err(format!(
-            "driver {name:?} speaks versions {versions:?} of the interface, and this node 1"
+            "driver {name:?} speaks versions [{}] of the interface, and this node 1",
+            versions.join(", ")
         ));
     }
     let (driver, info) = Driver::meet(endpoint).await?;
