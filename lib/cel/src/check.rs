@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use trireme_re2 as pattern;
+
 use super::Problem;
 use super::expression::{Call, Constant, Expression, Fold, Node};
 use super::functions::{self, LETTERS, Overload};
@@ -9,7 +11,6 @@ use super::library;
 use super::meter::{Fault, Meter};
 use super::types::{Findings, Type};
 use super::value::Value;
-use crate::pattern;
 
 /// Names of types, and what `type(x)` calls them.
 static TYPES: [(&str, &str); 19] = [
@@ -408,11 +409,11 @@ impl Checker {
                 }
             }
             ("duration", [(at, Some(text))])
-                if crate::formats::time::go_duration(text).is_none() =>
+                if trireme_formats::time::go_duration(text).is_none() =>
             {
                 self.problem(*at, "invalid duration argument".to_owned());
             }
-            ("timestamp", [(at, Some(text))]) if crate::formats::time::moment(text).is_none() => {
+            ("timestamp", [(at, Some(text))]) if trireme_formats::time::moment(text).is_none() => {
                 self.problem(*at, "invalid timestamp argument".to_owned());
             }
             ("format", [(at, Some(template)), _]) => {

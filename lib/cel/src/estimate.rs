@@ -7,9 +7,9 @@ mod size;
 
 use std::sync::Arc;
 
-use super::charge::{LIST, MAP, OBJECT};
 use super::check::Types;
 use super::expression::{Constant, Expression, Fold, Node};
+use super::runtime_cost::{LIST, MAP, OBJECT};
 use super::shape::{Form, Shape};
 use super::types::Type;
 pub use size::Range;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::charge;
 use super::collection::Map;
 use super::expression::{Call, Constant, Expression, Fold, Node, SUM};
 use super::library::{find, index, unfit};
 use super::meter::{Fault, Meter};
+use super::runtime_cost;
 use super::value::{Answer, Key, Text, Value};
 
 /// What names mean at one place, the innermost last. The sum of a loop can be a fault, which a later item may undo.
@@ -107,12 +107,12 @@ impl<'a, 'm> Evaluation<'a, 'm> {
                 _ => self.run(argument)?,
             });
         }
-        self.meter.charge(charge::before(call, &values))?;
+        self.meter.charge(runtime_cost::before(call, &values))?;
         let Some(overload) = call.overloads.first() else {
             return unfit(call, &values);
         };
         let result = (overload.run)(call, values, self.meter)?;
-        match charge::after(call, &result) {
+        match runtime_cost::after(call, &result) {
             0 => {}
             cost => self.meter.charge(cost)?,
         }
@@ -155,7 +155,7 @@ impl<'a, 'm> Evaluation<'a, 'm> {
     fn list(&mut self, items: &'a [(Expression, bool)]) -> Answer<'a> {
         let constant = |(item, _): &(Expression, bool)| matches!(item.node, Node::Constant(_));
         if !items.iter().all(constant) {
-            self.meter.charge(charge::LIST)?;
+            self.meter.charge(runtime_cost::LIST)?;
         }
         let mut values = Vec::with_capacity(items.len());
         for (item, maybe) in items {
@@ -168,7 +168,7 @@ impl<'a, 'm> Evaluation<'a, 'm> {
     }
 
     fn map(&mut self, entries: &'a [(Expression, Expression, bool)]) -> Answer<'a> {
-        self.meter.charge(charge::MAP)?;
+        self.meter.charge(runtime_cost::MAP)?;
         let mut made = BTreeMap::new();
         for (key, value, maybe) in entries {
             let (key, value) = (self.run(key)?, self.run(value)?);
@@ -186,7 +186,7 @@ impl<'a, 'm> Evaluation<'a, 'm> {
 
     /// A part of an object as a map of its fields.
     fn message(&mut self, fields: &'a [(String, Expression, bool)]) -> Answer<'a> {
-        self.meter.charge(charge::OBJECT)?;
+        self.meter.charge(runtime_cost::OBJECT)?;
         let mut made = BTreeMap::new();
         for (name, value, maybe) in fields {
             if let Some(value) = there(self.run(value)?, *maybe) {

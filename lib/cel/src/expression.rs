@@ -55,7 +55,7 @@ pub struct Call {
     /// The functions that the types allow. The check fills it in.
     pub overloads: Vec<&'static Overload>,
     /// The pattern to match, compiled and with its cost, where the data has no part in it.
-    pub pattern: Option<(regex::Regex, crate::pattern::Cost)>,
+    pub pattern: Option<(regex::Regex, trireme_re2::Cost)>,
 }
 
 /// A loop: `sum` starts as `first` and becomes `step` for every item while `goes_on` holds; then the loop is `result`.

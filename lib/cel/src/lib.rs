@@ -1,28 +1,34 @@
-//! The Common Expression Language: the rules that definitions of kinds put on their objects, and those of policies.
+//! The Common Expression Language (CEL) with the Kubernetes extension libraries. It evaluates CRD validation rules,
+//! admission policies, webhook match conditions, OIDC claim mappings and DRA device selectors.
 //!
-//! In: the text of an expression, and the [`Shape`] of the data it is about. Out: a [`Program`], or what is wrong with the
-//! text and where; then, for each object, a value or a [`Fault`].
+//! Inputs: the source of an expression and the [`Shape`] (schema) of its data, then the values of its variables. Outputs: a
+//! [`Program`] or a [`CompileError`], then a [`Value`] or a [`Fault`] for each evaluation.
 //!
-//! A text is read into words ([`token`]), these into a tree ([`parse`]) in which loops stand for macros ([`macros`]); its
-//! types are found out ([`check`]), the most it can cost is estimated ([`estimate`]), and objects are held against it
-//! ([`evaluate`]). The functions are one table ([`functions`]); what they do is in `library/`.
+//! Compilation tokenizes the source (`token`), parses it (`parse`), expands macros into comprehensions (`macros`), checks
+//! types (`check`) and estimates the worst-case cost (`estimate`). `evaluate` runs the syntax tree and charges
+//! `runtime_cost` to a [`Meter`]. `functions` declares all functions, and `library` implements them.
 //!
-//! Invariants: no expression runs longer than its [`Meter`] allows, and its costs are those that Kubernetes counts, so that
-//! a definition is accepted here exactly if it is there.
+//! Invariants: an evaluation stops when it exceeds the budget of its [`Meter`]. Estimated and runtime costs are those of
+//! Kubernetes, so a CRD is accepted here exactly if Kubernetes accepts it. The crate does no I/O and reads no clock; the
+//! caller supplies authorization decisions through [`Authority`].
+//!
+//! Non-goals: protobuf message types, and the variables and cost limits of each feature, which `trireme-model` defines.
 
-mod charge;
+#![forbid(unsafe_code)]
+
 mod check;
 mod collection;
+mod dynamic;
 mod estimate;
 mod evaluate;
 mod expression;
 mod functions;
-mod given;
 mod library;
 mod macros;
 mod make;
 mod meter;
 mod parse;
+mod runtime_cost;
 mod shape;
 mod token;
 mod types;
@@ -32,7 +38,7 @@ use std::sync::Arc;
 
 use expression::{Constant, Expression, Node};
 
-pub use library::{Asked, Authority, Question, Version};
+pub use library::{Asked, Authority, Question, Version, VersionError};
 pub use meter::{Fault, Meter};
 pub use shape::{ANY, Field, Form, Merge, Shape, escape};
 pub use types::Type;
@@ -55,6 +61,11 @@ impl Problem {
     }
 }
 
+/// An expression that does not compile. The message lists each problem with its source line, in cel-go's format.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct CompileError(String);
+
 /// An expression that can be evaluated.
 #[derive(Debug)]
 pub struct Program {
@@ -70,9 +81,11 @@ impl Program {
         text: &str,
         shape: &Arc<Shape>,
         variables: &[(&str, Type)],
-    ) -> Result<Program, String> {
-        let mut root = parse::parse(text).map_err(|problem| told(text, vec![problem]))?;
-        let types = check::check(&mut root, variables).map_err(|problems| told(text, problems))?;
+    ) -> Result<Program, CompileError> {
+        let mut root =
+            parse::parse(text).map_err(|problem| CompileError(told(text, vec![problem])))?;
+        let types = check::check(&mut root, variables)
+            .map_err(|problems| CompileError(told(text, problems)))?;
         Ok(Program {
             result: types[root.id as usize].clone(),
             cost_max: estimate::cost(&root, &types, shape).most,
@@ -139,7 +152,7 @@ impl Program {
 }
 
 /// Returns the estimated cost of compiling the constant regular expressions in an expression.
-pub(crate) fn regex_cost(text: &str) -> u64 {
+pub fn regex_cost(text: &str) -> u64 {
     const FUNCTIONS: [&str; 3] = ["matches", "find", "findAll"];
     if !FUNCTIONS.iter().any(|name| text.contains(name)) {
         return 0;
@@ -155,7 +168,7 @@ pub(crate) fn regex_cost(text: &str) -> u64 {
             && let Some(pattern) = call.arguments.get(usize::from(call.target.is_none()))
             && let Node::Constant(Constant::Text(pattern)) = &pattern.node
         {
-            cost += crate::pattern::Cost::of(pattern).total();
+            cost += trireme_re2::Cost::of(pattern).total();
         }
     });
     cost

@@ -1,28 +1,28 @@
 //! What the functions of the language do.
 
 mod address;
+mod authorizer;
 mod format;
 mod lists;
 mod named;
 mod numbers;
 mod operators;
 mod optional;
-mod permission;
 mod quantity;
 mod strings;
 mod texts;
 mod time;
+mod url;
 mod version;
-mod web;
 
 pub use address::Cidr;
+pub use authorizer::{Asked, Authority, Question};
 pub use format::unfit_template;
 pub use named::NamedFormat;
 pub use operators::{find, index};
-pub use permission::{Asked, Authority, Question};
-pub use version::Version;
+pub use version::{Version, VersionError};
 
-pub type Url = crate::formats::uri::Uri;
+pub type Url = trireme_formats::uri::Uri;
 
 use super::expression::Call;
 use super::meter::{Fault, Meter};
@@ -97,7 +97,7 @@ pub fn operation(name: &str) -> Option<Operation> {
         | "value"
         | "hasValue" => optional::run,
         "url" | "isURL" | "getScheme" | "getHost" | "getHostname" | "getPort"
-        | "getEscapedPath" | "getQuery" => web::run,
+        | "getEscapedPath" | "getQuery" => url::run,
         "quantity" | "isQuantity" | "sign" | "asApproximateFloat" | "asInteger" | "isInteger"
         | "add" | "sub" => quantity::run,
         "isGreaterThan" | "isLessThan" | "compareTo" => either_order,
@@ -119,7 +119,7 @@ pub fn operation(name: &str) -> Option<Operation> {
         "semver" | "isSemver" | "major" | "minor" | "patch" => version::run,
         "path" | "group" | "serviceAccount" | "resource" | "subresource" | "namespace" | "name"
         | "fieldSelector" | "labelSelector" | "check" | "allowed" | "errored" | "reason"
-        | "error" => permission::run,
+        | "error" => authorizer::run,
         "validate" => named::run,
         name if name.starts_with("format.") => named::run,
         _ => return None,

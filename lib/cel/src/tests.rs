@@ -63,7 +63,7 @@ fn given() -> Json {
 fn compiled(text: &str) -> Result<Program, String> {
     let shape = data();
     let variables = [("self", shape.type_of()), ("oldSelf", shape.type_of())];
-    Program::compile(text, &shape, &variables)
+    Program::compile(text, &shape, &variables).map_err(|error| error.to_string())
 }
 
 /// What an expression gives, written as `format` writes it.
@@ -269,7 +269,7 @@ fn what_is_written_in_an_expression_is_looked_at_beforehand() {
         ("'%s %s'.format([1])", "too few arguments"),
         ("'%s'.format([1, 2])", "too many arguments"),
     ] {
-        let said = compiled(text).expect_err(text);
+        let said = compiled(text).expect_err(text).to_string();
         assert!(said.contains(why), "{said}");
     }
 }

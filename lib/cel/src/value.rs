@@ -8,13 +8,13 @@ use std::rc::Rc;
 use base64::Engine;
 use jiff::Timestamp;
 use serde_json::Value as Json;
+use trireme_formats::quantity::Quantity;
+use trireme_formats::time;
 
 use super::collection::{List, Map};
 use super::library::{Cidr, NamedFormat, Question, Url, Version};
 use super::meter::{Fault, Meter, TEXT_STEP};
 use super::shape::{ANY_MAP, Form, Shape};
-use crate::formats::time;
-use crate::quantity::Quantity;
 
 pub type Answer<'a> = Result<Value<'a>, Fault>;
 
@@ -145,9 +145,7 @@ impl<'a> Value<'a> {
                 Err(_) => return wrong("a quantity"),
             },
             (Form::Attribute, Json::Object(given)) => match json["version"].as_str() {
-                Some(given) => {
-                    Value::Version(Rc::new(Version::parse(given).map_err(Fault::Error)?))
-                }
+                Some(given) => Value::Version(Rc::new(Version::parse(given)?)),
                 None => given.values().next().map_or(Value::Null, Value::plain),
             },
             (Form::List(items, merge), Json::Array(given)) => {

@@ -300,13 +300,6 @@ pub fn http_header(text: &str) -> Vec<String> {
     vec![explain(message, "[-A-Za-z0-9]+", &["X-Header-Name"])]
 }
 
-pub const NO_RANGE: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
-
-pub fn range(text: &str) -> Vec<String> {
-    let fault = text.parse::<crate::range::Range>().err();
-    Vec::from_iter(fault.map(|_| NO_RANGE.to_owned()))
-}
-
 /// Who is in charge of something: `acme.io/foo`.
 pub fn domain_path(text: &str) -> Vec<String> {
     match text.split_once('/') {

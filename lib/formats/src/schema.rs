@@ -1,13 +1,10 @@
 //! The formats that a schema can ask of a text, for instance `date-time` or `ipv4`.
 
-pub mod time;
-pub mod uri;
-
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use base64::Engine;
 
-use crate::validate::name;
+use crate::{name, time, uri};
 
 /// Formats of texts that a definition can name, without their dashes.
 const KNOWN: [&str; 26] = [

@@ -1,8 +1,10 @@
 //! Times and lengths of time in texts.
 
+use std::sync::OnceLock;
+
 use jiff::Timestamp;
 use jiff::civil::{Date, DateTime};
-use jiff::tz::TimeZone;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 /// Nanoseconds of a length of time in Go's words: `1h30m`, `-1.5s`.
 pub fn go_duration(text: &str) -> Option<i64> {
@@ -11,7 +13,7 @@ pub fn go_duration(text: &str) -> Option<i64> {
         Some(length) => (true, length),
         None => (false, text),
     };
-    let length: crate::istio::Duration = length.parse().ok()?;
+    let length: crate::duration::Duration = length.parse().ok()?;
     let nanos = i64::try_from(length.as_nanos()).ok()?;
     Some(if negative { -nanos } else { nanos })
 }
@@ -100,6 +102,12 @@ pub fn timestamp(text: &str) -> Option<Timestamp> {
             .map(|time| time.timestamp()),
         None => moment(text),
     }
+}
+
+/// The zone of that name, as in the IANA database.
+pub fn zone(name: &str) -> Option<TimeZone> {
+    static ZONES: OnceLock<TimeZoneDatabase> = OnceLock::new();
+    ZONES.get_or_init(TimeZoneDatabase::bundled).get(name).ok()
 }
 
 #[cfg(test)]

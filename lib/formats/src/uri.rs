@@ -12,9 +12,22 @@ pub struct Uri {
     pub query: String,
 }
 
+/// A URI that cannot be parsed. The message matches Go's `url.ParseRequestURI`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("parse {uri:?}: {reason}")]
+pub struct UriError {
+    uri: String,
+    reason: String,
+}
+
 /// Reads an address that can be asked for: with a scheme, or a path from the root.
-pub fn request(text: &str) -> Result<Uri, String> {
-    let wrong = |why: &str| Err(format!("parse {text:?}: {why}"));
+pub fn request(text: &str) -> Result<Uri, UriError> {
+    let wrong = |why: &str| {
+        Err(UriError {
+            uri: text.to_owned(),
+            reason: why.to_owned(),
+        })
+    };
     if text.is_empty() {
         return wrong("empty url");
     }

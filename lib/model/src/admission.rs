@@ -17,7 +17,6 @@ mod tests;
 mod types;
 mod validating;
 
-pub use crate::cel::{Asked, Authority};
 pub use condition::{Conditions, Match};
 pub use constraints::{Constraints, InvalidSelector, Request};
 pub use evaluate::Data;

@@ -7,7 +7,8 @@ mod check;
 mod file;
 mod mapping;
 
-use crate::cel::Program;
+use trireme_cel::Program;
+
 use crate::kinds::Errors;
 
 pub use mapping::ClaimError;

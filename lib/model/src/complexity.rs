@@ -4,10 +4,10 @@
 //! defaulting and validation multiply each list item, and a few bytes of a regular expression compile to a megabyte.
 
 use serde_json::Value;
+use trireme_cel as cel;
+use trireme_re2::Cost;
 
-use crate::cel;
 use crate::kinds::Kind;
-use crate::pattern::Cost;
 use crate::schema::Schema;
 use crate::status::{FieldError, Status};
 

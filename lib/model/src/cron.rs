@@ -4,11 +4,11 @@
 //! is a time. Zones are those compiled in, so that every server says the same. As in Kubernetes, a time that a clock put
 //! forward leaps over does not come, and one that a clock put back shows twice comes twice.
 
-use std::sync::OnceLock;
-
 use jiff::civil::DateTime;
-use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ToSpan, Zoned};
+
+pub use trireme_formats::time::zone;
 
 /// No schedule has to look further ahead: the 29th of February comes within eight years.
 const YEARS_AHEAD: i16 = 9;
@@ -55,12 +55,6 @@ const NICKNAMES: [(&str, &str); 7] = [
     ("@midnight", "0 0 * * *"),
     ("@hourly", "0 * * * *"),
 ];
-
-/// The zone of that name, as in the IANA database.
-pub fn zone(name: &str) -> Option<TimeZone> {
-    static ZONES: OnceLock<TimeZoneDatabase> = OnceLock::new();
-    ZONES.get_or_init(TimeZoneDatabase::bundled).get(name).ok()
-}
 
 /// The reason that a cron schedule is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

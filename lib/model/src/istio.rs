@@ -10,7 +10,6 @@
 mod message;
 mod claim;
 mod destination_rule;
-mod duration;
 mod envoy_filter;
 pub mod expression;
 pub mod former;
@@ -31,7 +30,6 @@ mod virtual_service;
 
 pub use claim::{claim_of_condition, claim_of_header};
 pub use destination_rule::*;
-pub use duration::{Duration, DurationError};
 pub use envoy_filter::*;
 pub use gateway::*;
 pub use grpc_status::grpc_status;
@@ -43,6 +41,7 @@ pub use service_entry::*;
 pub use sidecar::*;
 pub use telemetry::*;
 pub use traffic_policy::*;
+pub use trireme_formats::duration::{Duration, DurationError};
 pub use virtual_service::*;
 
 /// API group of those that say where requests go.

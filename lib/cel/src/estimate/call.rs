@@ -2,11 +2,11 @@
 
 use super::size::Range;
 use super::{Entry, Estimate};
-use crate::cel::charge::{LIST, PATTERN, TEXT};
-use crate::cel::expression::{Call, Constant, Expression, Node};
-use crate::cel::functions::Overload;
-use crate::cel::shape::Form;
-use crate::cel::types::Type;
+use crate::expression::{Call, Constant, Expression, Node};
+use crate::functions::Overload;
+use crate::runtime_cost::{LIST, PATTERN, TEXT};
+use crate::shape::Form;
+use crate::types::Type;
 
 /// Length of the longest pattern that a format has.
 const FORMAT_PATTERN: f64 = 128.0;

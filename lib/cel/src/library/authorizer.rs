@@ -3,11 +3,12 @@
 use std::fmt::Debug;
 use std::rc::Rc;
 
+use trireme_formats::name;
+
 use super::unfit;
-use crate::cel::expression::Call;
-use crate::cel::meter::{Fault, Meter};
-use crate::cel::value::{Answer, Value};
-use crate::validate::name;
+use crate::expression::Call;
+use crate::meter::{Fault, Meter};
+use crate::value::{Answer, Value};
 
 /// Who decides.
 pub trait Authority: Debug {

@@ -3,10 +3,10 @@
 use std::fmt::Write;
 
 use super::{texts, unfit};
-use crate::cel::expression::Call;
-use crate::cel::meter::{Fault, Meter};
-use crate::cel::types::Type;
-use crate::cel::value::{Answer, Value};
+use crate::expression::Call;
+use crate::meter::{Fault, Meter};
+use crate::types::Type;
+use crate::value::{Answer, Value};
 
 /// Digits behind the point where none are asked for.
 const PRECISION: usize = 6;

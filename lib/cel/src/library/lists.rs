@@ -4,11 +4,11 @@ use std::cmp::Ordering;
 use std::rc::Rc;
 
 use super::unfit;
-use crate::cel::collection::{Entries, List, Map};
-use crate::cel::expression::Call;
-use crate::cel::meter::{Fault, Meter};
-use crate::cel::types::Type;
-use crate::cel::value::{Answer, Value};
+use crate::collection::{Entries, List, Map};
+use crate::expression::Call;
+use crate::meter::{Fault, Meter};
+use crate::types::Type;
+use crate::value::{Answer, Value};
 
 pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a> {
     match (call.name.as_str(), values.as_slice()) {

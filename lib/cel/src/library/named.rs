@@ -1,12 +1,11 @@
 //! Formats by their names: `format.dns1123Label().validate(name)`.
 
+use trireme_formats::{name, schema, uri};
+
 use super::unfit;
-use crate::cel::expression::Call;
-use crate::cel::meter::Meter;
-use crate::cel::value::{Answer, Value};
-use crate::formats;
-use crate::formats::uri;
-use crate::validate::name;
+use crate::expression::Call;
+use crate::meter::Meter;
+use crate::value::{Answer, Value};
 
 #[derive(Debug)]
 pub struct NamedFormat {
@@ -37,17 +36,17 @@ fn unless(fits: bool, why: &str) -> Vec<String> {
 static FORMATS: [NamedFormat; 13] = [
     NamedFormat {
         name: "byte",
-        faults: |text| unless(formats::fits("byte", text), "invalid base64"),
+        faults: |text| unless(schema::fits("byte", text), "invalid base64"),
         pattern: 84,
     },
     NamedFormat {
         name: "date",
-        faults: |text| unless(formats::fits("date", text), "invalid date"),
+        faults: |text| unless(schema::fits("date", text), "invalid date"),
         pattern: 71,
     },
     NamedFormat {
         name: "datetime",
-        faults: |text| unless(formats::fits("datetime", text), "invalid datetime"),
+        faults: |text| unless(schema::fits("datetime", text), "invalid datetime"),
         pattern: 71,
     },
     NamedFormat {
@@ -92,17 +91,12 @@ static FORMATS: [NamedFormat; 13] = [
     },
     NamedFormat {
         name: "uri",
-        faults: |text| uri::request(text).err().into_iter().collect(),
+        faults: |text| Vec::from_iter(uri::request(text).err().map(|error| error.to_string())),
         pattern: 1103,
     },
     NamedFormat {
         name: "uuid",
-        faults: |text| {
-            unless(
-                formats::fits("uuid", text),
-                "does not match the UUID format",
-            )
-        },
+        faults: |text| unless(schema::fits("uuid", text), "does not match the UUID format"),
         pattern: 70,
     },
 ];

@@ -5,9 +5,9 @@ use std::cmp::Ordering;
 use jiff::SignedDuration;
 
 use super::unfit;
-use crate::cel::expression::Call;
-use crate::cel::meter::{Fault, Meter};
-use crate::cel::value::{Answer, Value};
+use crate::expression::Call;
+use crate::meter::{Fault, Meter};
+use crate::value::{Answer, Value};
 
 pub fn run<'a>(call: &Call, mut values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a> {
     let (last, first) = (values.pop(), values.pop());

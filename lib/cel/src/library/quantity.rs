@@ -1,10 +1,11 @@
 //! Amounts as Kubernetes writes them: `500m`, `2Gi`.
 
+use trireme_formats::quantity::{Format, Quantity};
+
 use super::unfit;
-use crate::cel::expression::Call;
-use crate::cel::meter::{Fault, Meter};
-use crate::cel::value::{Answer, Value};
-use crate::quantity::{Format, Quantity};
+use crate::expression::Call;
+use crate::meter::{Fault, Meter};
+use crate::value::{Answer, Value};
 
 pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
     let name = call.name.as_str();

@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 
 use regex::Regex;
+use trireme_re2 as pattern;
 
 use super::unfit;
-use crate::cel::expression::Call;
-use crate::cel::meter::{Fault, Meter};
-use crate::cel::value::{Answer, Value};
-use crate::pattern;
+use crate::expression::Call;
+use crate::meter::{Fault, Meter};
+use crate::value::{Answer, Value};
 
 pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a> {
     let texts: Vec<&str> = values

@@ -2,12 +2,12 @@
 
 use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
+use trireme_formats::time;
 
 use super::unfit;
-use crate::cel::expression::Call;
-use crate::cel::meter::{Fault, Meter};
-use crate::cel::value::{Answer, Value};
-use crate::formats;
+use crate::expression::Call;
+use crate::meter::{Fault, Meter};
+use crate::value::{Answer, Value};
 
 const SECOND: i64 = 1_000_000_000;
 
@@ -26,7 +26,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
     match (call.name.as_str(), values.as_slice()) {
         ("duration", [Value::Duration(nanos) | Value::Int(nanos)]) => Ok(Value::Duration(*nanos)),
         ("duration", [Value::Text(text)]) => {
-            let read = formats::time::go_duration(text).map(Value::Duration);
+            let read = time::go_duration(text).map(Value::Duration);
             read.ok_or_else(unreadable)
         }
         ("timestamp", [Value::Timestamp(time)]) => Ok(Value::Timestamp(*time)),
@@ -37,7 +37,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
         ("timestamp", [Value::Text(text)]) => {
             // Only with a zone: a moment without one is read for schemas alone.
             let zoned = text.ends_with(['Z', 'z']) || text.rfind(['+', '-']) > text.find('T');
-            let read = formats::time::moment(text).filter(|_| zoned);
+            let read = time::moment(text).filter(|_| zoned);
             read.map(Value::Timestamp).ok_or_else(unreadable)
         }
         (part, [Value::Duration(nanos)]) => match part {
@@ -60,7 +60,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
 /// By its name, or by its hours and minutes from UTC: `-08:30`.
 fn zone(name: &str) -> Option<TimeZone> {
     let Some((hours, minutes)) = name.split_once(':') else {
-        return crate::cron::zone(name);
+        return time::zone(name);
     };
     let negative = name.starts_with('-');
     let (hours, minutes): (i32, i32) = (hours.parse().ok()?, minutes.parse().ok()?);

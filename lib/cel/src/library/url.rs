@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use trireme_formats::uri;
+
 use super::unfit;
-use crate::cel::collection::Map;
-use crate::cel::expression::Call;
-use crate::cel::meter::{Fault, Meter};
-use crate::cel::value::{Answer, Key, Text, Value};
-use crate::formats::uri;
+use crate::collection::Map;
+use crate::expression::Call;
+use crate::meter::{Fault, Meter};
+use crate::value::{Answer, Key, Text, Value};
 
 pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
     let url = match values.as_slice() {

@@ -4,9 +4,9 @@ use std::cmp::Ordering;
 use std::rc::Rc;
 
 use super::unfit;
-use crate::cel::expression::Call;
-use crate::cel::meter::{Fault, Meter};
-use crate::cel::value::{Answer, Value};
+use crate::expression::Call;
+use crate::meter::{Fault, Meter};
+use crate::value::{Answer, Value};
 
 /// A version by the rules of Semantic Versioning 2.
 #[derive(Clone, Debug)]
@@ -48,6 +48,31 @@ impl Ord for Version {
     }
 }
 
+/// A string that is not a semantic version.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum VersionError {
+    #[error("Version string empty")]
+    Empty,
+    #[error("No Major.Minor.Patch elements found")]
+    MissingComponents,
+    #[error("Invalid character(s) found in version number {0:?}")]
+    Number(String),
+    #[error("Invalid character(s) found in build meta data")]
+    BuildMetadata,
+    #[error("Invalid character(s) found in prerelease {0:?}")]
+    Prerelease(String),
+    #[error("Numeric PreRelease version must not contain leading zeroes {0:?}")]
+    LeadingZero(String),
+    #[error("short version cannot contain PreRelease/Build meta data")]
+    ShortWithSuffix,
+}
+
+impl From<VersionError> for Fault {
+    fn from(error: VersionError) -> Fault {
+        Fault::Error(error.to_string())
+    }
+}
+
 /// A number without zeros before it.
 fn number(text: &str) -> Option<u64> {
     let plain = text == "0" || !text.starts_with(['0', '+']);
@@ -55,9 +80,9 @@ fn number(text: &str) -> Option<u64> {
 }
 
 impl Version {
-    pub fn parse(text: &str) -> Result<Version, String> {
+    pub fn parse(text: &str) -> Result<Version, VersionError> {
         if text.is_empty() {
-            return Err("Version string empty".to_owned());
+            return Err(VersionError::Empty);
         }
         let (text, build) = match text.split_once('+') {
             Some((text, build)) => (text, Some(build)),
@@ -69,12 +94,9 @@ impl Version {
         };
         let parts: Vec<&str> = numbers.split('.').collect();
         let [major, minor, patch] = parts.as_slice() else {
-            return Err("No Major.Minor.Patch elements found".to_owned());
+            return Err(VersionError::MissingComponents);
         };
-        let read = |text: &str| {
-            number(text)
-                .ok_or_else(|| format!("Invalid character(s) found in version number {text:?}"))
-        };
+        let read = |text: &str| number(text).ok_or_else(|| VersionError::Number(text.to_owned()));
         let numbers = [read(major)?, read(minor)?, read(patch)?];
         let words = |text: &str| {
             let word = |word: &str| {
@@ -86,21 +108,19 @@ impl Version {
             text.split('.').all(word)
         };
         if build.is_some_and(|build| !words(build)) {
-            return Err("Invalid character(s) found in build meta data".to_owned());
+            return Err(VersionError::BuildMetadata);
         }
         let mut parts = Vec::new();
         for part in before.into_iter().flat_map(|before| before.split('.')) {
             if !words(part) {
-                return Err(format!("Invalid character(s) found in prerelease {part:?}"));
+                return Err(VersionError::Prerelease(part.to_owned()));
             }
             if !part.bytes().all(|byte| byte.is_ascii_digit()) {
                 parts.push(Part::Word(part.to_owned()));
             } else if let Some(number) = number(part) {
                 parts.push(Part::Number(number));
             } else {
-                return Err(format!(
-                    "Numeric PreRelease version must not contain leading zeroes {part:?}"
-                ));
+                return Err(VersionError::LeadingZero(part.to_owned()));
             }
         }
         Ok(Version {
@@ -110,7 +130,7 @@ impl Version {
     }
 
     /// Also `v1.2` and `01.2.3`.
-    fn tolerant(text: &str) -> Result<Version, String> {
+    fn tolerant(text: &str) -> Result<Version, VersionError> {
         let text = text.strip_prefix('v').unwrap_or(text);
         let mut parts: Vec<String> = text
             .splitn(3, '.')
@@ -127,7 +147,7 @@ impl Version {
             })
             .collect();
         if parts.len() < 3 && parts.iter().any(|part| part.contains(['+', '-'])) {
-            return Err("short version cannot contain PreRelease/Build meta data".to_owned());
+            return Err(VersionError::ShortWithSuffix);
         }
         parts.resize(3, "0".to_owned());
         Version::parse(&parts.join("."))
@@ -140,9 +160,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
         _ => Version::parse(text),
     };
     Ok(match (call.name.as_str(), values.as_slice()) {
-        ("semver", [Value::Text(text), ..]) => {
-            Value::Version(Rc::new(read(text).map_err(Fault::Error)?))
-        }
+        ("semver", [Value::Text(text), ..]) => Value::Version(Rc::new(read(text)?)),
         ("isSemver", [Value::Text(text), ..]) => Value::Bool(read(text).is_ok()),
         (name, [Value::Version(version)]) => {
             let index = match name {

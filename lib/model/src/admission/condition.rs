@@ -1,10 +1,10 @@
 //! Conditions on which a webhook or policy is asked about a request that its rules mean.
 
 use serde_json::Value;
+use trireme_cel::Value as Found;
 
 use super::evaluate::{CONDITIONS_MAX, Data, Evaluator};
 use super::expression::{Expression, Known, Scope, Variable, Wanted};
-use crate::cel::Value as Found;
 use crate::validate::{items, text};
 
 #[derive(Debug, Default)]

@@ -1,9 +1,9 @@
 //! Holds the expressions of one webhook or policy against one request.
 
 use serde_json::Value;
+use trireme_cel::{Answer, Asked, Authority, Fault, Meter, Program, Question, Value as Found};
 
 use super::expression::{Expression, Variable};
-use crate::cel::{Answer, Asked, Authority, Fault, Meter, Program, Question, Value as Found};
 use crate::validate::text;
 
 /// The most one expression may cost: about a tenth of a second. All numbers are Kubernetes'.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
-use crate::cel::{ANY, Field, Form, Merge, Program, Shape, Type};
+use trireme_cel::{ANY, Field, Form, Merge, Program, Shape, Type};
 
 /// What an expression knows beside the variables that all know.
 #[derive(Clone, Copy, Debug, Default)]
@@ -144,7 +144,7 @@ impl Scope {
         let named = words.into_iter().filter_map(|word| variables.0.get(word));
         let all = self.0.iter().chain(named);
         let all: Vec<(&str, Type)> = all.map(|(name, of)| (name.as_str(), of.clone())).collect();
-        Program::compile(text, &ANY, &all)
+        Program::compile(text, &ANY, &all).map_err(|error| error.to_string())
     }
 }
 

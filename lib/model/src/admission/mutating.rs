@@ -1,11 +1,11 @@
 //! What a MutatingAdmissionPolicy makes of an object.
 
 use serde_json::Value;
+use trireme_cel::Fault;
 
 use super::condition::{Conditions, Match};
 use super::evaluate::{Data, Evaluator, POLICY_MAX};
 use super::expression::{Expression, Known, Scope, Variable, Wanted};
-use crate::cel::Fault;
 use crate::kinds::Kind;
 use crate::schema::{self, FieldValidation};
 use crate::validate::{items, text};

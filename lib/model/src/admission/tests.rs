@@ -1,4 +1,5 @@
 use serde_json::{Value, json};
+use trireme_cel::{Asked, Authority};
 
 use super::*;
 use crate::kinds::{self, Kind, Kinds};

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use trireme_cel::{ANY, Field, Form, Merge, Shape, Type};
 
 use super::expression::{Known, Scope};
-use crate::cel::{ANY, Field, Form, Merge, Shape, Type};
 use crate::kinds::{Kind, Kinds};
 use crate::schema::tree::{self, Container, Tree};
 use crate::schema::{self, Schema};

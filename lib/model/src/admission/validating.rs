@@ -1,12 +1,12 @@
 //! What a ValidatingAdmissionPolicy says of a request.
 
 use serde_json::Value;
+use trireme_cel::Value as Found;
 
 use super::condition::{Conditions, Match};
 use super::evaluate::{Data, Evaluator, POLICY_MAX};
 use super::expression::{Expression, Known, Scope, Variable, Wanted};
 use super::fails;
-use crate::cel::Value as Found;
 use crate::validate::{items, text};
 
 /// Longest message that an expression may make.

@@ -5,10 +5,10 @@ use std::sync::{Arc, LazyLock};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use trireme_cel::{Field, Form, Merge, Program, Shape, Type};
 
 use super::file::{ClaimRule, Extra, File, Jwt, Mapping, UserRule};
 use super::{Anonymous, Configuration, Issuer, Rule, Source, VERSIONS};
-use crate::cel::{Field, Form, Merge, Program, Shape, Type};
 use crate::kinds::Errors;
 use crate::status::FieldError;
 use crate::validate::{is_bundle, name};

@@ -1,10 +1,10 @@
 //! From what a token claims to a user.
 
 use serde_json::{Map, Value, json};
+use trireme_cel::{self as cel, Fault, Meter, Program};
 
 use super::check::USER;
 use super::{Issuer, Rule, Source, User};
-use crate::cel::{self, Fault, Meter, Program};
 
 /// Most that one expression may cost, as Kubernetes counts.
 const COST_MAX: u64 = 1_000_000;

@@ -3,8 +3,7 @@
 use std::sync::{Arc, LazyLock};
 
 use serde_json::{Value as Json, json};
-
-use crate::cel::{Fault, Field, Form, Meter, Program, Shape, Type, Value};
+use trireme_cel::{Fault, Field, Form, Meter, Program, Shape, Type, Value};
 
 /// What one expression may cost for one device: Kubernetes' limit.
 const COST_MAX: u64 = 1_000_000;

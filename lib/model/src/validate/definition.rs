@@ -309,7 +309,7 @@ pub fn approval(object: &Value) -> Option<(&'static str, &'static str, String)> 
         return None;
     }
     let given = meta::annotation(object, APPROVAL).unwrap_or("");
-    let url = crate::formats::uri::request(given);
+    let url = trireme_formats::uri::request(given);
     let needed = "protected groups must have approval annotation \"api-approved.kubernetes.io\"";
     let see = "see https://github.com/kubernetes/enhancements/pull/1111";
     Some(if given.is_empty() {
@@ -347,7 +347,9 @@ pub(crate) fn unknown_formats(object: &Value) -> Vec<String> {
     for version in items(&object["spec"]["versions"]) {
         schema::each(&version["schema"]["openAPIV3Schema"], &mut |schema| {
             let format = text(schema, "format");
-            if !format.is_empty() && !crate::formats::is_known(text(schema, "type"), format) {
+            if !format.is_empty()
+                && !trireme_formats::schema::is_known(text(schema, "type"), format)
+            {
                 found.push(format!("unrecognized format {format:?}"));
             }
         });

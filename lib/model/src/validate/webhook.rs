@@ -2,9 +2,9 @@
 
 use base64::Engine;
 use serde_json::Value;
+use trireme_formats::uri;
 
 use super::{Errors, name, text};
-use crate::formats::uri;
 use crate::status::FieldError;
 
 const FORM: &str = "; desired format: https://host[/path]";

@@ -1,9 +1,10 @@
 //! One device, as its driver describes it in a ResourceSlice.
 
+use trireme_cel::Version;
+
 use super::place::{Place, unique};
 use super::request::EFFECTS;
 use super::trait_name;
-use crate::cel::Version;
 use crate::kinds::Errors;
 use crate::status::FieldError;
 use crate::validate::{items, name, one_of, scheduling};

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use trireme_cel::{self as cel, Field, Merge, Shape, escape};
+
 use super::{Form, ListType, Structural};
-use crate::cel::{self, Field, Merge, Shape, escape};
 
 /// Bytes that a character can take.
 const CHARACTER: u64 = 4;

@@ -4,9 +4,9 @@ use std::sync::OnceLock;
 
 use regex::Regex;
 use serde_json::{Map, Number, Value};
+use trireme_formats::schema as formats;
 
 use super::{Structural, flag, plain_numbers, text, texts};
-use crate::formats;
 use crate::pattern;
 use crate::status::FieldError;
 

@@ -3,9 +3,9 @@
 use std::sync::{Arc, OnceLock};
 
 use serde_json::{Map, Value};
+use trireme_cel::{CompileError, Fault, Meter, Program, Shape, Type, Value as Found};
 
 use super::{Structural, flag, join, shape, text};
-use crate::cel::{Fault, Meter, Program, Shape, Type, Value as Found};
 use crate::status::{FieldError, FieldErrorKind, MAX_CAUSES};
 
 /// The most one rule may cost: about a tenth of a second.
@@ -32,8 +32,8 @@ pub(crate) struct Rule {
 /// A rule that can be evaluated.
 #[derive(Debug)]
 pub(crate) struct Compiled {
-    pub program: Result<Program, String>,
-    pub message: Option<Result<Program, String>>,
+    pub program: Result<Program, CompileError>,
+    pub message: Option<Result<Program, CompileError>>,
 }
 
 #[derive(Debug)]

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use serde_json::Value;
+use trireme_cel::{CompileError, Program, Type};
 
-use crate::cel::{Program, Type};
 use crate::schema::{Rule, Structural, field_path, shape};
 use crate::status::FieldError;
 use crate::validate::{Errors, items, text};
@@ -150,7 +150,7 @@ impl Costs {
                 |field: &str| format!("{}.x-kubernetes-validations[{index}].{field}", place.path);
             let rule = Rule::read(written);
             let compiled = rule.compile(&shape);
-            let mut judge = |read: &Result<Program, String>, wanted: Type, what: &str| {
+            let mut judge = |read: &Result<Program, CompileError>, wanted: Type, what: &str| {
                 let (field, name) = match what {
                     "" => ("rule", "cel expression must evaluate to a bool"),
                     _ => (

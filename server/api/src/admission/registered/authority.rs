@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use trireme_model::admission::{Asked, Authority};
+use trireme_cel::{Asked, Authority};
 
 use crate::api::Api;
 use crate::authorize::Attributes;
