@@ -14,10 +14,10 @@ use http::header::{ACCESS_CONTROL_REQUEST_METHOD, COOKIE, ORIGIN};
 use http::{HeaderValue, Method};
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
+use trireme_jwt::Token;
 
 pub use keys::Keys;
 pub use reading::Fault;
-use reading::Token;
 
 use crate::config::{Issuer, Requirement, TokenPlace, TokenRules};
 use crate::head::{self, RequestHead};
@@ -151,7 +151,7 @@ impl Check<'_> {
         for (name, path) in &issuer.claim_headers {
             let claim = path
                 .iter()
-                .try_fold(&*token.claims, |value, key| value.get(&**key));
+                .try_fold(&**token.claims(), |value, key| value.get(&**key));
             if let Some(value) = claim.and_then(header_value) {
                 headers.append(name, value);
             }
@@ -163,9 +163,9 @@ impl Check<'_> {
             TokenPlace::Cookie(_) => {}
         }
         if let Some(key) = &issuer.metadata_key {
-            let mut claims = token.claims.clone();
+            let mut claims = token.claims().clone();
             for name in &issuer.listed_claims {
-                if let Some(text) = token.claims[&**name].as_str() {
+                if let Some(text) = token.claims()[&**name].as_str() {
                     Arc::make_mut(&mut claims)[&**name] =
                         text.split(' ').filter(|it| !it.is_empty()).collect();
                 }
@@ -185,14 +185,14 @@ fn judge<'a>(
     let digest = keys::digest(text);
     let token = match issuers.clone().find_map(|it| it.keys.remembered(&digest)) {
         Some(token) => token,
-        None => Arc::new(Token::read(text)?),
+        None => Arc::new(reading::read(text)?),
     };
     let named = |name: Option<&str>| issuers.clone().find(|it| it.name.as_deref() == name);
-    let issuer = named(token.claims["iss"].as_str())
+    let issuer = named(token.issuer())
         .or_else(|| named(None))
         .ok_or(Fault::Issuer)?;
-    token.is_valid_at(unix_s, issuer.clock_skew_s)?;
-    token.is_for(&issuer.audiences)?;
+    reading::is_valid_at(&token, unix_s, issuer.clock_skew_s)?;
+    reading::is_for(&token, &issuer.audiences)?;
     issuer.keys.verify(text, digest, &token)?;
     Ok((issuer, token))
 }

@@ -11,11 +11,11 @@ mod token;
 
 use std::sync::{Arc, PoisonError, RwLock};
 
+use trireme_jwt::Token;
 use trireme_model::authentication::{Anonymous, Configuration, InvalidConfiguration, Issuer, User};
 
 use crate::identity::Identity;
 use keys::{Keys, Place};
-use token::Token;
 
 /// Whom this server believes besides the cluster itself.
 pub(crate) struct Issuers {
@@ -83,9 +83,10 @@ impl Issuers {
         if believed.providers.is_empty() {
             return None;
         }
-        let token = Token::read(text)?;
+        let token = token::read(text)?;
+        let issuer = token.issuer()?;
         let mut providers = believed.providers.iter();
-        let provider = providers.find(|provider| provider.issuer.url == token.issuer())?;
+        let provider = providers.find(|provider| provider.issuer.url == issuer)?;
         let user = provider.user(&token, now).await;
         let user = user.inspect_err(|error| {
             tracing::debug!(issuer = provider.issuer.url, error, "a token is refused");
@@ -95,14 +96,14 @@ impl Issuers {
 }
 
 impl Provider {
-    async fn user(&self, token: &Token<'_>, now: jiff::Timestamp) -> Result<User, String> {
-        token.check(&self.issuer.audiences, now)?;
+    async fn user(&self, token: &Token, now: jiff::Timestamp) -> Result<User, String> {
+        token::check(token, &self.issuer.audiences, now)?;
         let known = self.keys.of(token).await;
-        if !known.iter().any(|key| token.is_signed_by(key)) {
+        if token.verify(&known).is_err() {
             return Err("none of the issuer's keys has signed it".to_owned());
         }
         self.issuer
-            .user(&token.claims)
+            .user(token.claims())
             .map_err(|error| error.to_string())
     }
 }

@@ -1,15 +1,11 @@
 //! Service account tokens: JSON Web Tokens (RFC 7519) signed with ES256 by the cluster's key.
 
 use base64::Engine;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use ring::rand::SystemRandom;
-use ring::signature::{
-    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair,
-    UnparsedPublicKey,
-};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
+use trireme_jwt::{Dialect, SignError, SigningKey, Token};
 use trireme_model::kinds::{Kind, NODE, POD, SECRET, SERVICE_ACCOUNT};
 use trireme_model::meta;
 
@@ -54,9 +50,8 @@ impl Bound {
 
 /// The cluster's key for service account tokens. Every server holds the same one.
 pub(crate) struct TokenKey {
-    pair: EcdsaKeyPair,
+    key: SigningKey,
     random: SystemRandom,
-    key_id: String,
     issuer: String,
 }
 
@@ -72,13 +67,11 @@ impl TokenKey {
             .decode(body)
             .map_err(|error| refused(error.to_string()))?;
         let random = SystemRandom::new();
-        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &der, &random)
-            .map_err(|error| refused(error.to_string()))?;
-        let key_id = URL_SAFE_NO_PAD.encode(Sha256::digest(pair.public_key().as_ref()));
+        let key =
+            SigningKey::from_pkcs8(&der, &random).map_err(|error| refused(error.to_string()))?;
         Ok(TokenKey {
-            pair,
+            key,
             random,
-            key_id,
             issuer,
         })
     }
@@ -94,28 +87,16 @@ impl TokenKey {
             "jwks_uri": format!("{}{KEYS_PATH}", self.issuer),
             "response_types_supported": ["id_token"],
             "subject_types_supported": ["public"],
-            "id_token_signing_alg_values_supported": ["ES256"],
+            "id_token_signing_alg_values_supported": [SigningKey::ALGORITHM.name()],
         })
     }
 
     /// The public key, as a set (RFC 7517).
     pub fn key_set(&self) -> Value {
-        // 04, then both coordinates.
-        let point = self.pair.public_key().as_ref();
-        let (x, y) = point[1..].split_at(point.len() / 2);
-        json!({ "keys": [{
-            "use": "sig",
-            "kty": "EC",
-            "crv": "P-256",
-            "alg": "ES256",
-            "kid": self.key_id,
-            "x": URL_SAFE_NO_PAD.encode(x),
-            "y": URL_SAFE_NO_PAD.encode(y),
-        }] })
+        self.key.jwks()
     }
 
-    pub fn sign(&self, grant: &Grant<'_>, now: Timestamp) -> Result<String, String> {
-        let header = json!({ "alg": "ES256", "kid": self.key_id });
+    pub fn sign(&self, grant: &Grant<'_>, now: Timestamp) -> Result<String, SignError> {
         let mut private = json!({
             "namespace": grant.namespace,
             "serviceaccount": { "name": grant.name, "uid": grant.uid },
@@ -136,29 +117,17 @@ impl TokenKey {
             "sub": format!("system:serviceaccount:{}:{}", grant.namespace, grant.name),
             "kubernetes.io": private,
         });
-        let encode = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
-        let signed = format!("{}.{}", encode(&header), encode(&claims));
-        let signature = self
-            .pair
-            .sign(&self.random, signed.as_bytes())
-            .map_err(|_| "signing a token failed".to_owned())?;
-        Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
+        self.key.sign(&claims, &self.random)
     }
 
     /// What a token says that this cluster signed for one of these audiences, and that has not expired. The API's own is the
     /// [`issuer`](Self::issuer).
     pub fn verify(&self, token: &str, audiences: &[&str], now: Timestamp) -> Option<Claims> {
-        let (signed, signature) = token.rsplit_once('.')?;
-        let (header, claims) = signed.split_once('.')?;
-        let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).ok();
-        let header: Value = serde_json::from_slice(&decode(header)?).ok()?;
-        if header.get("alg")?.as_str()? != "ES256" {
+        let token = Token::parse(token, Dialect::Standard, &[SigningKey::ALGORITHM]).ok()?;
+        if !token.is_signed_by(self.key.public_key()) {
             return None;
         }
-        UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, self.pair.public_key().as_ref())
-            .verify(signed.as_bytes(), &decode(signature)?)
-            .ok()?;
-        let claims: Value = serde_json::from_slice(&decode(claims)?).ok()?;
+        let claims = token.claims();
         let seconds = |field: &str| claims.get(field).and_then(Value::as_i64);
         let in_time = seconds("exp")? > now.as_second()
             && seconds("nbf").unwrap_or(0) <= now.as_second() + AHEAD_S;

@@ -3,15 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use serde_json::Value;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
+use trireme_jwt::{Dialect, Key, Token, parse_jwks};
 use trireme_model::authentication::Issuer;
 
 use super::fetch;
-use super::token::Token;
 
 /// Keys that an issuer takes back are believed for so long at most.
 const REFRESH: Duration = Duration::from_secs(300);
@@ -40,26 +37,6 @@ impl Place {
             certificate_authority: issuer.certificate_authority.clone(),
         }
     }
-}
-
-/// A public key that signatures are checked by.
-#[derive(Debug)]
-pub(super) struct Key {
-    pub id: Option<String>,
-    /// The only one that it is for, where that is said.
-    pub algorithm: Option<String>,
-    pub material: Material,
-}
-
-#[derive(Debug)]
-pub(super) enum Material {
-    Rsa {
-        modulus: Vec<u8>,
-        exponent: Vec<u8>,
-    },
-    /// Uncompressed points.
-    P256(Vec<u8>),
-    P384(Vec<u8>),
 }
 
 /// What was found, and how often it was looked for.
@@ -93,12 +70,12 @@ impl Keys {
     }
 
     /// All of them. Where a token names another, the issuer is asked first.
-    pub async fn of(&self, token: &Token<'_>) -> Arc<Vec<Key>> {
+    pub async fn of(&self, token: &Token) -> Arc<Vec<Key>> {
         let mut known = self.known.clone();
         let Known { keys, looks } = known.borrow_and_update().clone();
-        let has = |keys: &[Key]| match &token.key {
+        let has = |keys: &[Key]| match token.key_id() {
             None => !keys.is_empty(),
-            named => keys.iter().any(|key| key.id == *named),
+            named => keys.iter().any(|key| key.id() == named),
         };
         if has(&keys) {
             return keys;
@@ -120,7 +97,7 @@ async fn follow(place: Place, sender: watch::Sender<Known>, wanted: Arc<Notify>)
     loop {
         let rest = match fetch::keys(&place).await {
             Ok(set) => {
-                let keys = Arc::new(read_keys(&set));
+                let keys = Arc::new(parse_jwks(&set, Dialect::Standard));
                 tracing::debug!(issuer = place.issuer, keys = keys.len(), "keys are known");
                 sender.send_modify(|known| {
                     known.keys = keys;
@@ -145,43 +122,4 @@ async fn follow(place: Place, sender: watch::Sender<Known>, wanted: Arc<Notify>)
             () = wanted.notified() => {}
         }
     }
-}
-
-/// The keys of a set (RFC 7517) that are for signatures and of a sort that is known here.
-pub(super) fn read_keys(set: &Value) -> Vec<Key> {
-    let keys = set["keys"].as_array().into_iter().flatten();
-    keys.filter_map(read).collect()
-}
-
-fn read(key: &Value) -> Option<Key> {
-    let text = |field: &str| key[field].as_str();
-    let number = |field: &str| URL_SAFE_NO_PAD.decode(text(field)?).ok();
-    if text("use").is_some_and(|purpose| purpose != "sig") {
-        return None;
-    }
-    let point = |bytes: usize| {
-        let (x, y) = (number("x")?, number("y")?);
-        let fits = x.len() == bytes && y.len() == bytes;
-        // 4 says that both coordinates follow.
-        fits.then(|| [vec![4], x, y].concat())
-    };
-    let material = match (text("kty")?, text("crv")) {
-        ("RSA", _) => Material::Rsa {
-            modulus: without_zeros(number("n")?),
-            exponent: without_zeros(number("e")?),
-        },
-        ("EC", Some("P-256")) => Material::P256(point(32)?),
-        ("EC", Some("P-384")) => Material::P384(point(48)?),
-        _ => return None,
-    };
-    Some(Key {
-        id: text("kid").map(str::to_owned),
-        algorithm: text("alg").map(str::to_owned),
-        material,
-    })
-}
-
-/// Some write numbers with zeros in front.
-fn without_zeros(number: Vec<u8>) -> Vec<u8> {
-    number.into_iter().skip_while(|byte| *byte == 0).collect()
 }

@@ -105,7 +105,10 @@ pub(crate) async fn request(
         expires: lasts_until,
         bound,
     };
-    let token = api.token_key.sign(&grant, now).map_err(Status::internal)?;
+    let token = api
+        .token_key
+        .sign(&grant, now)
+        .map_err(|error| Status::internal(error.to_string()))?;
     let mut answer = json!({
         "kind": "TokenRequest",
         "apiVersion": "authentication.k8s.io/v1",
