@@ -16,6 +16,7 @@ pub(crate) use rest::{Asker, HEADER, Peer, asker, begin, call, code, name, refus
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use trireme_metrics::{Encoder, Labels, MetricType};
 use trireme_model::audit::Policy;
 
 /// Where lines go.
@@ -61,11 +62,22 @@ impl Audit {
     /// Under kube-apiserver's names.
     pub(crate) fn metrics(&self) -> String {
         let (events, lost) = (self.events.load(Ordering::Relaxed), self.log.lost());
-        format!(
-            "# HELP apiserver_audit_event_total Audit events.\n# TYPE apiserver_audit_event_total counter\n\
-             apiserver_audit_event_total {events}\n\
-             # HELP apiserver_audit_error_total Audit events that were lost.\n# TYPE apiserver_audit_error_total counter\n\
-             apiserver_audit_error_total{{plugin=\"log\"}} {lost}\n"
-        )
+        let mut out = String::new();
+        let mut encoder = Encoder::new(&mut out);
+        encoder
+            .family(
+                "apiserver_audit_event_total",
+                MetricType::Counter,
+                "Audit events.",
+            )
+            .sample(&Labels::new(), events);
+        encoder
+            .family(
+                "apiserver_audit_error_total",
+                MetricType::Counter,
+                "Audit events that were lost.",
+            )
+            .sample(&Labels::new().with("plugin", "log"), lost);
+        out
     }
 }

@@ -1,11 +1,11 @@
 //! Counters in Prometheus' text form, under kube-apiserver's names where it has them.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use trireme_metrics::{Encoder, Family, Labels, MetricType};
 use trireme_raft::Replica;
 
 /// Upper bounds of the latency histogram, in seconds.
@@ -16,6 +16,7 @@ const MAX_ROWS: usize = 4096;
 
 #[derive(Default)]
 struct Histogram {
+    /// Observations per bucket, not cumulative.
     counts: [u64; BUCKETS.len()],
     sum_seconds: f64,
     total: u64,
@@ -26,19 +27,14 @@ impl Histogram {
         let seconds = elapsed.as_secs_f64();
         self.sum_seconds += seconds;
         self.total += 1;
-        for (count, bound) in self.counts.iter_mut().zip(BUCKETS) {
-            *count += u64::from(seconds <= bound);
+        if let Some(bucket) = BUCKETS.iter().position(|bound| seconds <= *bound) {
+            self.counts[bucket] += 1;
         }
     }
 
-    fn write(&self, out: &mut String, name: &str, labels: &str) -> std::fmt::Result {
-        for (count, bound) in self.counts.iter().zip(BUCKETS) {
-            writeln!(out, "{name}_bucket{{{labels},le=\"{bound}\"}} {count}")?;
-        }
-        let total = self.total;
-        writeln!(out, "{name}_bucket{{{labels},le=\"+Inf\"}} {total}")?;
-        writeln!(out, "{name}_sum{{{labels}}} {}", self.sum_seconds)?;
-        writeln!(out, "{name}_count{{{labels}}} {total}")
+    fn write(&self, family: &mut Family<'_>, labels: &Labels) {
+        let buckets = BUCKETS.into_iter().zip(self.counts);
+        family.histogram(labels, buckets, self.sum_seconds, self.total);
     }
 }
 
@@ -113,73 +109,71 @@ impl Metrics {
 
     pub fn render(&self, replica: &Replica) -> String {
         let mut out = String::new();
-        // Writing to a String cannot fail.
-        let _ = self.write(&mut out, replica);
+        self.write(&mut Encoder::new(&mut out), replica);
         out
     }
 
-    fn write(&self, out: &mut String, replica: &Replica) -> std::fmt::Result {
+    fn write(&self, encoder: &mut Encoder<'_>, replica: &Replica) {
         let status = replica.status();
         for (name, help, kind, value) in [
             (
                 "trireme_raft_term",
                 "Raft term of this server.",
-                "gauge",
+                MetricType::Gauge,
                 status.term,
             ),
             (
                 "trireme_raft_applied_index",
                 "Last log index applied here.",
-                "counter",
+                MetricType::Counter,
                 status.applied_index,
             ),
             (
                 "trireme_raft_last_log_index",
                 "Last log index stored here.",
-                "counter",
+                MetricType::Counter,
                 status.last_log_index,
             ),
             (
                 "trireme_store_revision",
                 "Newest revision applied here.",
-                "counter",
+                MetricType::Counter,
                 status.revision,
             ),
             (
                 "trireme_store_compacted_revision",
                 "Oldest readable revision.",
-                "counter",
+                MetricType::Counter,
                 replica.compacted(),
             ),
             (
                 "trireme_raft_is_leader",
                 "1 on the leader.",
-                "gauge",
+                MetricType::Gauge,
                 u64::from(status.leader == Some(status.id)),
             ),
             (
                 "trireme_raft_has_leader",
                 "1 while a leader is known.",
-                "gauge",
+                MetricType::Gauge,
                 u64::from(status.leader.is_some()),
             ),
             (
                 "trireme_raft_voters",
                 "Voting members.",
-                "gauge",
+                MetricType::Gauge,
                 status.voters.len() as u64,
             ),
             (
                 "trireme_disk_full",
                 "1 while writes are refused for want of disk space.",
-                "gauge",
+                MetricType::Gauge,
                 u64::from(status.disk_full),
             ),
         ] {
-            writeln!(
-                out,
-                "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}"
-            )?;
+            encoder
+                .family(name, kind, help)
+                .sample(&Labels::new(), value);
         }
         for (name, help, value) in [
             (
@@ -194,41 +188,43 @@ impl Metrics {
             ),
         ] {
             let value = value.load(Ordering::Relaxed);
-            writeln!(
-                out,
-                "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}"
-            )?;
+            encoder
+                .family(name, MetricType::Gauge, help)
+                .sample(&Labels::new(), value);
         }
         let Ok(rows) = self.rows.lock() else {
-            return Ok(());
+            return;
         };
-        writeln!(
-            out,
-            "# HELP apiserver_request_total Requests answered.\n# TYPE apiserver_request_total counter"
-        )?;
+        let mut family = encoder.family(
+            "apiserver_request_total",
+            MetricType::Counter,
+            "Requests answered.",
+        );
         for ((verb, resource, code), count) in &rows.requests {
-            writeln!(
-                out,
-                "apiserver_request_total{{verb=\"{verb}\",resource=\"{resource}\",code=\"{code}\"}} {count}"
-            )?;
+            let labels = Labels::new()
+                .with("verb", verb)
+                .with("resource", resource)
+                .with("code", &code.to_string());
+            family.sample(&labels, count);
         }
-        let name = "apiserver_request_duration_seconds";
-        writeln!(
-            out,
-            "# HELP {name} Time to the response's head.\n# TYPE {name} histogram"
-        )?;
+        let mut family = encoder.family(
+            "apiserver_request_duration_seconds",
+            MetricType::Histogram,
+            "Time to the response's head.",
+        );
         for (verb, histogram) in &rows.latency {
-            histogram.write(out, name, &format!("verb=\"{verb}\""))?;
+            histogram.write(&mut family, &Labels::new().with("verb", verb));
         }
-        let name = "apiserver_admission_webhook_admission_duration_seconds";
-        writeln!(
-            out,
-            "# HELP {name} Time that a webhook took, or that was waited for it.\n# TYPE {name} histogram"
-        )?;
+        let mut family = encoder.family(
+            "apiserver_admission_webhook_admission_duration_seconds",
+            MetricType::Histogram,
+            "Time that a webhook took, or that was waited for it.",
+        );
         for ((webhook, answered), histogram) in &rows.webhooks {
-            let labels = format!("name=\"{webhook}\",answered=\"{answered}\"");
-            histogram.write(out, name, &labels)?;
+            let labels = Labels::new()
+                .with("name", webhook)
+                .with("answered", &answered.to_string());
+            histogram.write(&mut family, &labels);
         }
-        Ok(())
     }
 }

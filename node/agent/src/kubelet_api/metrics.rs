@@ -1,9 +1,9 @@
 //! What runs here and what it uses, in Prometheus' text form under the names of the kubelet and of cAdvisor.
 
-use super::usage::{ContainerUse, Interface, Measured, PodUse, Traffic};
+use super::usage::{ContainerUse, Interface, Measured, PodUse};
 use jiff::Timestamp;
-use std::fmt::Write;
 use trireme_container::Stats;
+use trireme_metrics::{Encoder, Labels, MetricType};
 
 /// A page of series, all measured at one moment.
 struct Page {
@@ -11,15 +11,8 @@ struct Page {
     at_ms: i64,
 }
 
-/// Labels as they are written; names and images have nothing in them that would have to be escaped.
-type Labels = String;
-
 fn labels(pairs: &[(&str, &str)]) -> Labels {
-    let pairs: Vec<String> = pairs
-        .iter()
-        .map(|(name, value)| format!("{name}=\"{value}\""))
-        .collect();
-    pairs.join(",")
+    pairs.iter().copied().collect()
 }
 
 impl Page {
@@ -33,12 +26,17 @@ impl Page {
     /// What containers use.
     fn containers(&mut self, measured: &Measured) {
         let cpu = containers(measured).map(|(labels, it)| (labels, seconds(it.stats.cpu_usage_ns)));
-        self.family("container_cpu_usage_seconds_total", "counter", CPU, cpu);
+        self.family(
+            "container_cpu_usage_seconds_total",
+            MetricType::Counter,
+            CPU,
+            cpu,
+        );
         let memory = containers(measured)
             .map(|(labels, it)| (labels, it.stats.memory_working_set_bytes as f64));
         self.family(
             "container_memory_working_set_bytes",
-            "gauge",
+            MetricType::Gauge,
             MEMORY,
             memory,
         );
@@ -47,18 +45,14 @@ impl Page {
     fn family(
         &mut self,
         name: &str,
-        kind: &str,
+        kind: MetricType,
         help: &str,
         samples: impl IntoIterator<Item = (Labels, f64)>,
     ) {
-        // Writing to a String cannot fail.
-        let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        let mut encoder = Encoder::new(&mut self.text).with_timestamp(self.at_ms);
+        let mut family = encoder.family(name, kind, help);
         for (labels, value) in samples {
-            let labels = match labels.as_str() {
-                "" => labels,
-                _ => format!("{{{labels}}}"),
-            };
-            let _ = writeln!(self.text, "{name}{labels} {value} {}", self.at_ms);
+            family.sample(&labels, value);
         }
     }
 }
@@ -106,7 +100,7 @@ pub(crate) fn agent(measured: &Measured) -> String {
             containers,
         ),
     ] {
-        page.family(name, "gauge", help, [(labels, value as f64)]);
+        page.family(name, MetricType::Gauge, help, [(labels, value as f64)]);
     }
     page.containers(measured);
     page.text
@@ -124,26 +118,36 @@ pub(crate) fn resource(measured: &Measured) -> String {
     page.containers(measured);
     page.family(
         "container_start_time_seconds",
-        "gauge",
+        MetricType::Gauge,
         "When the container began, in seconds since 1970.",
         containers(measured).map(|(labels, it)| (labels, it.started.as_millisecond() as f64 / 1e3)),
     );
     if let Some(load) = &measured.node {
         let node = |value: f64| [(Labels::new(), value)];
         let used = node(seconds(load.cpu_ns));
-        page.family("node_cpu_usage_seconds_total", "counter", CPU, used);
+        page.family(
+            "node_cpu_usage_seconds_total",
+            MetricType::Counter,
+            CPU,
+            used,
+        );
         let used = node(load.memory_working_set_bytes as f64);
-        page.family("node_memory_working_set_bytes", "gauge", MEMORY, used);
+        page.family(
+            "node_memory_working_set_bytes",
+            MetricType::Gauge,
+            MEMORY,
+            used,
+        );
     }
     page.family(
         "pod_cpu_usage_seconds_total",
-        "counter",
+        MetricType::Counter,
         CPU,
         pods().map(|(labels, stats)| (labels, seconds(stats.cpu_usage_ns))),
     );
     page.family(
         "pod_memory_working_set_bytes",
-        "gauge",
+        MetricType::Gauge,
         MEMORY,
         pods().map(|(labels, stats)| (labels, stats.memory_working_set_bytes as f64)),
     );
@@ -151,7 +155,7 @@ pub(crate) fn resource(measured: &Measured) -> String {
     for name in ["resource_scrape_error", "scrape_error"] {
         let help = "1 where something that runs could not be read.";
         let value = f64::from(u8::from(measured.incomplete));
-        page.family(name, "gauge", help, [(Labels::new(), value)]);
+        page.family(name, MetricType::Gauge, help, [(Labels::new(), value)]);
     }
     page.text
 }
@@ -206,7 +210,7 @@ pub(crate) fn cadvisor(measured: &Measured, cores: usize) -> String {
         let size = [(Labels::new(), load.memory_total_bytes as f64)];
         page.family(
             "machine_memory_bytes",
-            "gauge",
+            MetricType::Gauge,
             "Memory of the machine.",
             size,
         );
@@ -214,7 +218,7 @@ pub(crate) fn cadvisor(measured: &Measured, cores: usize) -> String {
     let size = [(Labels::new(), cores as f64)];
     page.family(
         "machine_cpu_cores",
-        "gauge",
+        MetricType::Gauge,
         "Processors of the machine.",
         size,
     );
@@ -233,7 +237,7 @@ pub(crate) fn cadvisor(measured: &Measured, cores: usize) -> String {
     }
     page.family(
         "container_cpu_usage_seconds_total",
-        "counter",
+        MetricType::Counter,
         "Processor time used, in core-seconds.",
         rows.iter()
             .map(|(row, stats)| (row.labels(&[("cpu", "total")]), seconds(stats.cpu_usage_ns))),
@@ -260,33 +264,41 @@ pub(crate) fn cadvisor(measured: &Measured, cores: usize) -> String {
         let samples = rows
             .iter()
             .map(|(row, stats)| (row.labels(&[]), bytes(stats) as f64));
-        page.family(name, "gauge", help, samples);
+        page.family(name, MetricType::Gauge, help, samples);
     }
-    type Side = fn(&Interface) -> Traffic;
-    type Number = fn(Traffic) -> u64;
-    let sides: [(&str, Side); 2] = [("receive", |it| it.received), ("transmit", |it| it.sent)];
-    let numbers: [(&str, Number); 3] = [
-        ("bytes", |traffic| traffic.bytes),
-        ("packets", |traffic| traffic.packets),
-        ("packets_dropped", |traffic| traffic.dropped),
+    type Number = fn(&Interface) -> u64;
+    let network: [(&str, Number); 6] = [
+        ("container_network_receive_bytes_total", |it| {
+            it.received.bytes
+        }),
+        ("container_network_receive_packets_total", |it| {
+            it.received.packets
+        }),
+        ("container_network_receive_packets_dropped_total", |it| {
+            it.received.dropped
+        }),
+        ("container_network_transmit_bytes_total", |it| it.sent.bytes),
+        ("container_network_transmit_packets_total", |it| {
+            it.sent.packets
+        }),
+        ("container_network_transmit_packets_dropped_total", |it| {
+            it.sent.dropped
+        }),
     ];
-    for (side, traffic) in sides {
-        for (what, number) in numbers {
-            let samples = measured.pods.iter().flat_map(|pod| {
-                let row = whole(&pod.cgroup, Some(pod));
-                pod.interfaces.iter().map(move |interface| {
-                    let labels = row.labels(&[("interface", &interface.name)]);
-                    (labels, number(traffic(interface)) as f64)
-                })
-            });
-            let name = format!("container_network_{side}_{what}_total");
-            page.family(
-                &name,
-                "counter",
-                "Traffic of a pod, seen from there.",
-                samples,
-            );
-        }
+    for (name, number) in network {
+        let samples = measured.pods.iter().flat_map(|pod| {
+            let row = whole(&pod.cgroup, Some(pod));
+            pod.interfaces.iter().map(move |interface| {
+                let labels = row.labels(&[("interface", &interface.name)]);
+                (labels, number(interface) as f64)
+            })
+        });
+        page.family(
+            name,
+            MetricType::Counter,
+            "Traffic of a pod, seen from there.",
+            samples,
+        );
     }
     page.text
 }

@@ -1,8 +1,8 @@
 //! Prometheus' text format (version 0.0.4).
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
+use trireme_metrics::{Encoder, Labels as EncodedLabels, MetricType};
 use trireme_proxy_core::config::MetricChange;
 
 use super::istio::{BUCKETS, Histogram, Labels, Peer, Protocol, Reporter, Series};
@@ -12,26 +12,10 @@ use crate::shared::Shared;
 /// The one label that is empty where it is not known.
 const GRPC_STATUS: &str = "grpc_response_status";
 
-fn escape(value: &str, out: &mut String) {
-    for letter in value.chars() {
-        match letter {
-            '\\' => out.push_str("\\\\"),
-            '"' => out.push_str("\\\""),
-            '\n' => out.push_str("\\n"),
-            other => out.push(other),
-        }
-    }
-}
-
-fn put(name: &str, value: &str, out: &mut String) {
+fn put(name: &str, value: &str, out: &mut EncodedLabels) {
     let unknown = value.is_empty() && name != GRPC_STATUS;
     let value = if unknown { "unknown" } else { value };
-    if !out.is_empty() {
-        out.push(',');
-    }
-    let _ = write!(out, "{name}=\"");
-    escape(value, out);
-    out.push('"');
+    out.push(name, value);
 }
 
 /// Names and values, in Istio's order.
@@ -103,7 +87,7 @@ fn pairs(labels: &Labels, own: Option<&str>) -> Pairs {
 }
 
 /// The labels that a series has in one metric; none where that is dropped.
-fn written(metric: &str, labels: &Labels, own: Option<&str>) -> Option<String> {
+fn written(metric: &str, labels: &Labels, own: Option<&str>) -> Option<EncodedLabels> {
     let mut pairs = pairs(labels, own);
     for one in labels
         .overrides
@@ -121,31 +105,20 @@ fn written(metric: &str, labels: &Labels, own: Option<&str>) -> Option<String> {
             }
         }
     }
-    let mut text = String::new();
+    let mut text = EncodedLabels::new();
     for (name, value) in &pairs {
         put(name, value, &mut text);
     }
     Some(text)
 }
 
-fn histogram(name: &str, labels: &str, histogram: &Histogram, out: &mut String) {
-    let mut seen = 0;
-    let comma = if labels.is_empty() { "" } else { "," };
-    for (bound, count) in BUCKETS.iter().zip(histogram.buckets) {
-        seen += count;
-        let _ = writeln!(out, "{name}_bucket{{{labels}{comma}le=\"{bound}\"}} {seen}");
-    }
-    let count = histogram.count();
-    let _ = writeln!(out, "{name}_bucket{{{labels}{comma}le=\"+Inf\"}} {count}");
-    let _ = writeln!(out, "{name}_sum{{{labels}}} {}", histogram.sum);
-    let _ = writeln!(out, "{name}_count{{{labels}}} {count}");
-}
-
 /// Istio's metrics. `own` is this proxy's identity.
 pub fn istio(all: &BTreeMap<Labels, Series>, own: Option<&str>, out: &mut String) {
     // Series that differed in a label that is removed are one.
-    let series = |metric: &str| {
-        let mut merged = BTreeMap::<String, Series>::new();
+    let series = |name: &str| {
+        // Overrides refer to a metric without its prefix.
+        let metric = name.trim_start_matches("istio_");
+        let mut merged = BTreeMap::<EncodedLabels, Series>::new();
         for (labels, series) in all {
             if (labels.protocol == Protocol::Tcp) == metric.starts_with("tcp_")
                 && let Some(text) = written(metric, labels, own)
@@ -155,58 +128,68 @@ pub fn istio(all: &BTreeMap<Labels, Series>, own: Option<&str>, out: &mut String
         }
         merged
     };
+    let mut encoder = Encoder::new(out).with_empty_braces();
     let mut counter = |name: &str, value: fn(&Series) -> u64| {
-        let _ = writeln!(out, "# TYPE istio_{name} counter");
-        for (text, series) in series(name) {
-            let _ = writeln!(out, "istio_{name}{{{text}}} {}", value(&series));
+        let mut family = encoder.family(name, MetricType::Counter, "");
+        for (labels, series) in series(name) {
+            family.sample(&labels, value(&series));
         }
     };
-    counter("requests_total", |it| it.requests);
-    counter("tcp_connections_opened_total", |it| it.opened);
-    counter("tcp_connections_closed_total", |it| it.closed);
-    counter("tcp_sent_bytes_total", |it| it.sent_bytes);
-    counter("tcp_received_bytes_total", |it| it.received_bytes);
+    counter("istio_requests_total", |it| it.requests);
+    counter("istio_tcp_connections_opened_total", |it| it.opened);
+    counter("istio_tcp_connections_closed_total", |it| it.closed);
+    counter("istio_tcp_sent_bytes_total", |it| it.sent_bytes);
+    counter("istio_tcp_received_bytes_total", |it| it.received_bytes);
     let mut histograms = |name: &str, value: fn(&Series) -> &Histogram| {
-        let _ = writeln!(out, "# TYPE istio_{name} histogram");
-        for (text, series) in series(name) {
-            histogram(&format!("istio_{name}"), &text, value(&series), out);
+        let mut family = encoder.family(name, MetricType::Histogram, "");
+        for (labels, series) in series(name) {
+            let histogram = value(&series);
+            let buckets = BUCKETS.into_iter().zip(histogram.buckets);
+            family.histogram(&labels, buckets, histogram.sum, histogram.count());
         }
     };
-    histograms("request_duration_milliseconds", |it| &it.duration_ms);
-    histograms("request_bytes", |it| &it.request_bytes);
-    histograms("response_bytes", |it| &it.response_bytes);
+    histograms("istio_request_duration_milliseconds", |it| &it.duration_ms);
+    histograms("istio_request_bytes", |it| &it.request_bytes);
+    histograms("istio_response_bytes", |it| &it.response_bytes);
 }
 
 /// What dry runs have counted, by Istio's names.
 pub fn trials(shared: &Shared, out: &mut String) {
-    let mut last = String::new();
+    let mut samples = Vec::new();
     for (stat, count) in shared.registry.trials() {
         let place = stat
             .place
             .replace(|it: char| !it.is_ascii_alphanumeric(), "_");
         let name = format!("envoy_{}_{}_rbac", stat.kind, place.trim_end_matches('_'));
-        if name != last {
-            let _ = writeln!(out, "# TYPE {name} counter");
-        }
-        let mut labels = String::new();
+        let mut labels = EncodedLabels::new();
         let action = stat
             .prefix
             .trim_start_matches("istio_dry_run_")
             .trim_end_matches('_');
         put("authz_dry_run_action", action, &mut labels);
         put("authz_dry_run_result", stat.result, &mut labels);
-        let _ = writeln!(out, "{name}{{{labels}}} {count}");
-        last = name;
+        samples.push((name, labels, count));
+    }
+    let mut encoder = Encoder::new(out);
+    for group in samples.chunk_by(|(one, ..), (other, ..)| one == other) {
+        let mut family = encoder.family(&group[0].0, MetricType::Counter, "");
+        for (_, labels, count) in group {
+            family.sample(labels, count);
+        }
     }
 }
 
 /// Envoy's statistics of clusters, by Envoy's names for Prometheus.
 pub fn envoy(shared: &Shared, out: &mut String) {
     let live = shared.live();
-    let mut by_name: BTreeMap<String, String> = BTreeMap::new();
+    let mut labels = Vec::new();
+    // The samples of each metric: an index into `labels`, and the value.
+    let mut by_name: BTreeMap<String, Vec<(usize, u64)>> = BTreeMap::new();
     for cluster in live.in_use() {
-        let mut label = String::new();
+        let index = labels.len();
+        let mut label = EncodedLabels::new();
         put("cluster_name", &cluster.config.name, &mut label);
+        labels.push(label);
         let own = shared.registry.cluster(&cluster.config.name);
         let own = ClusterStat::ALL
             .iter()
@@ -219,18 +202,20 @@ pub fn envoy(shared: &Shared, out: &mut String) {
         });
         for (name, value) in cluster.stats.iter().chain(own).chain(ejected) {
             // Prometheus' names have no dots.
-            let name = name.replace('.', "_");
-            let line = format!("envoy_cluster_{name}{{{label}}} {value}\n");
-            by_name.entry(name).or_default().push_str(&line);
+            let name = format!("envoy_cluster_{}", name.replace('.', "_"));
+            by_name.entry(name).or_default().push((index, value));
         }
     }
-    for (name, lines) in by_name {
+    let mut encoder = Encoder::new(out);
+    for (name, samples) in by_name {
         let kind = if name.ends_with("_active") {
-            "gauge"
+            MetricType::Gauge
         } else {
-            "counter"
+            MetricType::Counter
         };
-        let _ = writeln!(out, "# TYPE envoy_cluster_{name} {kind}");
-        out.push_str(&lines);
+        let mut family = encoder.family(&name, kind, "");
+        for (index, value) in samples {
+            family.sample(&labels[index], value);
+        }
     }
 }
