@@ -1,5 +1,7 @@
 //! `jepsen`: faults on real processes, and whether what clients were told can be true.
 
+#![forbid(unsafe_code)]
+
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};

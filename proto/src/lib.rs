@@ -3,6 +3,8 @@
 //!
 //! Generated from the `.proto` files beside this crate, by protox, so that no protoc is needed.
 
+#![forbid(unsafe_code)]
+
 /// The public API in gRPC form.
 pub mod v1 {
     #![allow(clippy::all)]

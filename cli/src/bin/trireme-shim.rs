@@ -1,5 +1,7 @@
 //! A container's shim, which is `trireme shim` too: no container waits until what only servers need is loaded, nor keeps it.
 
+#![forbid(unsafe_code)]
+
 use std::process::ExitCode;
 
 fn main() -> ExitCode {

@@ -3,6 +3,8 @@
 //!
 //! A file is written beside its place and renamed. Its owner alone can read it, since most hold keys, or what Secrets said.
 
+#![forbid(unsafe_code)]
+
 mod servers;
 
 use std::ffi::OsString;

@@ -15,6 +15,8 @@
 //!
 //! Deliberately absent: caching of reads, and the REST form of the API.
 
+#![forbid(unsafe_code)]
+
 mod authentication;
 mod binding;
 mod call;

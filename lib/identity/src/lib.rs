@@ -10,6 +10,8 @@
 //!
 //! Deliberately not here: files, requests, and who may have which name.
 
+#![forbid(unsafe_code)]
+
 mod authority;
 mod guests;
 mod live;

@@ -13,6 +13,8 @@
 //! Deliberately absent: storage, HTTP, admission that needs other objects (service accounts), and
 //! allocation of addresses: those live in `server/`.
 
+#![forbid(unsafe_code)]
+
 pub mod admission;
 pub mod aggregation;
 pub mod ambient;

@@ -3,6 +3,8 @@
 //! The crate `regex` reads nearly the same language. What differs is put into its words: the classes `\d`, `\s` and `\w`
 //! mean ASCII only, a brace that counts nothing is a plain letter, and so is a bracket within a class.
 
+#![forbid(unsafe_code)]
+
 mod cost;
 
 use regex::{Regex, RegexBuilder};

@@ -17,6 +17,9 @@
 //! Deliberately not here: pull policies and back-off (the agent decides when),
 //! and mounting (see `trireme-container`).
 
+// One test reads the CPU time of its thread through libc.
+#![cfg_attr(not(test), forbid(unsafe_code))]
+
 mod archive;
 mod blobs;
 mod build;

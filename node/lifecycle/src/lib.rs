@@ -23,6 +23,8 @@
 //! Deliberately not here: how anything is done (mounts, namespaces, HTTP), who else runs on the
 //! node (but for [`admit`]), and any clock.
 
+#![forbid(unsafe_code)]
+
 mod action;
 pub mod admit;
 mod adopt;

@@ -18,6 +18,8 @@
 //! Not here: who may do this (the API server), what a container is (the
 //! runtime), logs (plain HTTP).
 
+#![forbid(unsafe_code)]
+
 mod backend;
 mod exec;
 mod heard;

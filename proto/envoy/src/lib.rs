@@ -12,6 +12,7 @@
 //!
 //! Not here: what the fields mean (`trireme-xds`).
 
+#![forbid(unsafe_code)]
 #![allow(clippy::all, reason = "the code is made by prost")]
 
 include!(concat!(env!("OUT_DIR"), "/envoy.rs"));

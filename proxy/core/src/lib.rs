@@ -35,6 +35,8 @@
 //! Deliberately not here: connections and their pools (but for what they are allowed,
 //! [`upstream::admit`]), TLS, bodies, logs and metrics, active health checks.
 
+#![forbid(unsafe_code)]
+
 pub mod access;
 pub mod balance;
 pub mod breaker;

@@ -13,6 +13,8 @@
 //! Not here: streams and sockets (server/xds serves, proxy/runtime subscribes), and the choice of what
 //! a workload gets (server/mesh).
 
+#![forbid(unsafe_code)]
+
 mod canonical;
 mod kind;
 pub mod metadata;

@@ -4,6 +4,8 @@
 //! maps), when an arrow of the map points back, when a file has outgrown one idea, when something
 //! would be compiled twice or for nothing, or when the API takes a field that no code reads.
 
+#![forbid(unsafe_code)]
+
 mod features;
 mod fields;
 mod licences;

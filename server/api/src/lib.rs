@@ -20,6 +20,8 @@
 //! Deliberately absent: decisions (controllers, scheduling), the terminal protocols of exec and port-forward
 //! (they are spliced to the node), certificates, and membership, whose gRPC service the server passes in.
 
+#![forbid(unsafe_code)]
+
 mod admission;
 mod aggregation;
 mod api;

@@ -16,6 +16,8 @@
 //! Not here, on purpose: watching, queues, back-off, retries, aggregation of repeated events and
 //! the wait for one's own writes to come back. They belong to the loop that drives this crate.
 
+#![forbid(unsafe_code)]
+
 pub mod control;
 mod devices;
 mod digest;

@@ -10,6 +10,8 @@
 //! Deliberately not here: what to do (server/controllers), what an object means (model), how entries are
 //! replicated (server/raft).
 
+#![forbid(unsafe_code)]
+
 mod api_endpoints;
 pub mod assembly;
 mod audit;

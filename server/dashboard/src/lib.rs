@@ -12,6 +12,8 @@
 //!
 //! Deliberately absent: history (that is Prometheus' and a collector's), sessions and cookies, rights of its own.
 
+#![forbid(unsafe_code)]
+
 mod files;
 mod hub;
 mod placement;

@@ -17,6 +17,8 @@
 //!
 //! Not here, on purpose: waiting, and the objects that the configuration comes from.
 
+#![forbid(unsafe_code)]
+
 mod fairness;
 mod hand;
 mod level;

@@ -16,6 +16,8 @@
 //! Not here, on purpose: streams, subscriptions and acknowledgements (server/xds), reading configuration back (xds),
 //! what a proxy does with it (proxy/core), making certificates, fetching keys.
 
+#![forbid(unsafe_code)]
+
 mod access_log;
 mod assignment;
 mod authentication;

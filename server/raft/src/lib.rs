@@ -19,6 +19,8 @@
 //! Deliberately not here: what the keys mean, TLS identities, and the decisions to change the
 //! membership and to compact.
 
+#![forbid(unsafe_code)]
+
 mod contact;
 pub mod dial;
 pub mod engine;

@@ -11,6 +11,8 @@
 //! How the store is laid out, and why listing the newest state needs no history, is told in [`layout`]; how servers of
 //! two releases apply one log, in [`level`]. Deliberately not here: disks, threads, sockets, time, Raft.
 
+#![forbid(unsafe_code)]
+
 mod apply;
 mod codec;
 mod command;

@@ -15,6 +15,8 @@
 //! [`session`] is the protocol without I/O; [`service`] is the I/O without protocol. What a
 //! workload should get is decided in server/mesh.
 
+#![forbid(unsafe_code)]
+
 pub mod mesh;
 pub mod registry;
 pub mod service;

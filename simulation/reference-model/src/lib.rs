@@ -11,6 +11,8 @@
 //! Pure: no clock, no random source but the seed. A broken promise of the decisions panics, as an assertion does:
 //! nothing of the product depends on this crate.
 
+#![forbid(unsafe_code)]
+
 pub mod cluster;
 pub mod scenario;
 pub mod store;

@@ -30,6 +30,8 @@
 //! Invariants: pure and deterministic; every search has a named limit and says when it met it.
 //! Deliberately absent: recording, and anything that knows how histories come to be.
 
+#![forbid(unsafe_code)]
+
 pub mod append;
 pub mod budget;
 pub mod completion;

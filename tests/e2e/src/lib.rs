@@ -4,6 +4,8 @@
 //! own `trireme up`, stock kubectls, a real registry. Everything a test starts ends with the value that
 //! owns it, also when the test fails.
 
+#![forbid(unsafe_code)]
+
 pub mod certificate;
 pub mod cluster;
 pub mod http;

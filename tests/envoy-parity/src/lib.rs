@@ -6,6 +6,8 @@
 //! own; [`upstream`] are the scripted servers behind them, which do what a request asks for and note who
 //! came when. Cases run in parallel. What differs on purpose is in [`differences`], with reasons.
 
+#![forbid(unsafe_code)]
+
 pub mod case;
 pub mod cases;
 pub mod client;

@@ -1,6 +1,8 @@
 //! Keeps a ConfigMap over gRPC, by the client of the cluster's own programs: given all servers, it goes on with another
 //! when one is lost. `docs/grpc.md` says how to run it.
 
+#![forbid(unsafe_code)]
+
 use anyhow::{Context, Result, bail};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -6,6 +6,8 @@
 //! out are percentiles to within a quarter of the value. Deliberately not here: windows of time,
 //! other widths, charts drawn in text; openraft's feature `runtime-stats`, which wants those, is off.
 
+#![forbid(unsafe_code)]
+
 use std::fmt;
 use std::marker::PhantomData;
 

@@ -6,6 +6,8 @@
 //! Anything else is refused with its line: a guess would be undefined behaviour. Deliberately not here: structs with
 //! fields, macros, other headers.
 
+#![forbid(unsafe_code)]
+
 mod declarations;
 mod tokens;
 

@@ -4,6 +4,8 @@
 //! goes out is the original's text. Deliberately not here: times, and other braces, separators and ellipses than the
 //! usual ones.
 
+#![forbid(unsafe_code)]
+
 use std::collections::BTreeSet;
 use std::fmt::{self, Display, Formatter};
 

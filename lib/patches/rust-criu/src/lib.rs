@@ -5,6 +5,8 @@
 //! `checkpoint`, before it has touched the container. Everything behind that cannot be reached, which the compiler knows:
 //! there is no value of [`Criu`].
 
+#![forbid(unsafe_code)]
+
 use std::os::fd::RawFd;
 
 /// Why there is no checkpoint.

@@ -4,6 +4,8 @@
 //! Environment: `RESOURCE`, what pods ask for; `DEVICES`, a directory with a file for each device, which is healthy as long as
 //! the file says so; `REFUSAL`, why it gives nobody any, if it does not. What it gives is `/dev/null` by another name.
 
+#![forbid(unsafe_code)]
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;

@@ -1,5 +1,7 @@
 //! The tests' storage driver as the program of a pod: `storage-driver NAME NODE`.
 
+#![forbid(unsafe_code)]
+
 use anyhow::{Result, bail};
 use csi_driver::Driver;
 use tokio::signal::unix::{SignalKind, signal};

@@ -6,6 +6,8 @@
 //!
 //! Not here: what serde_json, prost, hyper, rustls and hickory parse by themselves.
 
+#![forbid(unsafe_code)]
+
 mod cluster;
 mod http1;
 mod http2;
