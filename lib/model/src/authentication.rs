@@ -1,7 +1,7 @@
 //! Whom the cluster believes besides itself: `AuthenticationConfiguration` of apiserver.config.k8s.io.
 //!
 //! In: the file's text, then what a token claims whose signature was verified. Out: what is wrong with the file, by field; or
-//! the user that the token is for, or why it is for none. Keys, signatures and requests are `server/api/src/issuers/`.
+//! the user that the token is for, or why it is for none. Keys, signatures and requests are `server/api/src/auth/oidc/`.
 
 mod check;
 mod file;

@@ -10,95 +10,28 @@
 //! there with the question; the write waits for the answer with nothing in its hands but its own object, and begins
 //! the next attempt with the newest state.
 //!
-//! Where the rule for something is, the two lists below say; their order is that of Kubernetes' plugins.
+//! Where the rule for something is, the two lists in [`plugins`] say; their order is that of Kubernetes' plugins.
 
-mod ambient;
-mod certificate;
+mod context;
 mod decision;
-mod definition;
-mod devices;
-mod difference;
-mod escalation;
-mod former_ingress_classes;
-mod host_claims;
-mod ingress;
-mod ingress_class;
-pub(crate) mod injection;
-mod limits;
-pub(crate) mod namespace;
-mod node_restriction;
-mod pod_security;
-mod priority;
-mod quota;
-mod reference;
-mod registered;
+mod diff;
+mod dynamic;
+pub(crate) mod plugins;
 mod review;
-mod runtime_class;
-pub(crate) mod service;
-mod service_account;
-mod storage;
-mod target;
-mod token_volume;
-mod toleration;
-
-mod validation;
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use trireme_model::status::Status;
 
+pub(crate) use context::AdmissionContext;
 pub(crate) use decision::{Decisions, Halt};
-pub(crate) use escalation::covered;
-pub(crate) use registered::Registered;
+pub(crate) use dynamic::Registered;
+pub(crate) use plugins::rbac_escalation::covered;
+pub(crate) use plugins::token_volume::TOKEN_SECONDS;
+use plugins::{MUTATING, VALIDATING};
 pub use review::{Operation, Review};
 pub(crate) use review::{Options, Remarks, Write};
-pub(crate) use token_volume::TOKEN_SECONDS;
-
-/// These may change the object. Nothing behind them runs for a request that changes nothing.
-const MUTATING: &[&dyn InnerStage] = &[
-    &namespace::NamespaceLifecycle,
-    &definition::DefinitionLifecycle,
-    // A webhook in Istio, and so behind all others; here first, so that the proxy gets what every container gets.
-    &injection::SidecarInjection,
-    &ambient::Ambient,
-    &limits::Defaults,
-    &service_account::ServiceAccount,
-    &node_restriction::NodeRestriction,
-    &priority::Priority,
-    &toleration::DefaultTolerationSeconds,
-    &storage::DefaultStorageClass,
-    &storage::StorageObjectInUseProtection,
-    &runtime_class::RuntimeClass,
-    &certificate::Requests,
-    &ingress_class::DefaultIngressClass,
-    &host_claims::HostClaims,
-    &reference::Warnings,
-    &ingress::Warnings,
-    &target::Warnings,
-    &quota::Recount,
-    &registered::TypeChecking,
-    // What users have registered follows, and then the server's other outer stages.
-];
-
-/// These see the object as it will be stored, but for the addresses that the first of them gives to Services.
-const VALIDATING: &[&dyn InnerStage] = &[
-    &service::Addresses,
-    &validation::Validation,
-    &devices::Devices,
-    &pod_security::PodSecurity,
-    &escalation::Escalation,
-    &limits::Limits,
-    &priority::Classes,
-    &storage::PersistentVolumeClaimResize,
-    &certificate::CertificateApproval,
-    &certificate::CertificateSigning,
-    &certificate::CertificateSubjectRestriction,
-    &host_claims::Settings,
-    &former_ingress_classes::FormerIngressClasses,
-    &quota::ResourceQuota,
-    // What users have registered follows, and then the server's other outer stages.
-];
 
 /// A rule that goes by this server's own state.
 pub(crate) trait InnerStage: Sync {
@@ -185,40 +118,8 @@ impl Chain {
             inner.chain(outer.map(Stage::Outer)).collect()
         };
         Chain {
-            mutating: list(MUTATING, Arc::new(registered::Changes), outer.mutating),
-            validating: list(VALIDATING, Arc::new(registered::Checks), outer.validating),
+            mutating: list(MUTATING, Arc::new(dynamic::Changes), outer.mutating),
+            validating: list(VALIDATING, Arc::new(dynamic::Checks), outer.validating),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// kube-apiserver's order (`AllOrderedPlugins`) of those that it has, too.
-    const KUBERNETES: [&str; 10] = [
-        "NamespaceLifecycle",
-        "LimitRanger",
-        "ServiceAccount",
-        "NodeRestriction",
-        "Priority",
-        "DefaultTolerationSeconds",
-        "DefaultStorageClass",
-        "StorageObjectInUseProtection",
-        "PersistentVolumeClaimResize",
-        "ResourceQuota",
-    ];
-
-    #[test]
-    fn stages_come_in_kubernetes_order() {
-        let mut missing = KUBERNETES.to_vec();
-        for list in [MUTATING, VALIDATING] {
-            let names: Vec<&str> = list.iter().map(|stage| stage.name()).collect();
-            let place = |name: &&str| KUBERNETES.iter().position(|known| known == name);
-            let places: Vec<usize> = names.iter().filter_map(place).collect();
-            assert!(places.is_sorted(), "{names:?}");
-            missing.retain(|name| !names.contains(name));
-        }
-        assert_eq!(missing, [""; 0]);
     }
 }

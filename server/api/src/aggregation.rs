@@ -1,14 +1,13 @@
 //! Groups of the API that servers behind Services answer for, as APIServices say: requests go there with the caller's name,
 //! and what comes back goes to the caller, streams and upgraded connections too.
 //!
-//! Each server follows the APIServices on its own replica. Whether a server is there is found out by the leader ([`duty`]),
+//! Each server follows the APIServices on its own replica. Whether a server is there is found out by the leader (the availability controller),
 //! which writes it into the APIService; what is not there is answered with 503 and never dialled. Discovery and OpenAPI
-//! are put together in [`documents`], whom aggregated servers believe is in [`front_proxy`].
+//! are put together in [`discovery`], whom aggregated servers believe is in [`front_proxy`].
 
-pub(crate) mod documents;
-pub(crate) mod duty;
-mod front_proxy;
-pub(crate) mod leftovers;
+pub(crate) mod discovery;
+pub(crate) mod front_proxy;
+pub(crate) mod namespace_cleanup;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,14 +28,14 @@ use trireme_model::status::Status;
 use trireme_model::{Value, aggregation, meta};
 use trireme_state::{Event, Revision};
 
-use crate::api::Api;
-use crate::identity::{Identity, MASTERS};
-use crate::reach::{self, DIAL_TIMEOUT};
-use crate::respond::Body;
-use crate::store::{Follower, Store, Stored, follow};
-use crate::verb::Caller;
-use crate::webhook::trust;
-use crate::{pretty, proxy};
+use crate::egress::dial::dial;
+use crate::egress::headers::{HOP, back};
+use crate::egress::node_client::{self, DIAL_TIMEOUT};
+use crate::egress::{Egress, ca_bundle};
+use crate::request::identity::{Identity, MASTERS};
+use crate::request::pretty;
+use crate::request::respond::Body;
+use crate::storage::store::{Follower, Store, Stored, follow};
 
 /// How long a request waits for this server to know what an APIService says: it is at most a watch event behind.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -81,8 +80,8 @@ pub(crate) struct Remote {
     pub name: String,
     pub group: String,
     pub version: String,
-    namespace: String,
-    service: String,
+    pub namespace: String,
+    pub service: String,
     port: u16,
     /// PEM in base64.
     bundle: String,
@@ -94,7 +93,7 @@ pub(crate) struct Remote {
 
 impl Remote {
     /// `None` where this program answers itself.
-    fn of(api_service: &Value) -> Option<Remote> {
+    pub fn of(api_service: &Value) -> Option<Remote> {
         if aggregation::is_local(api_service) {
             return None;
         }
@@ -121,35 +120,44 @@ impl Remote {
         format!("{}.{}.svc", self.service, self.namespace)
     }
 
-    fn root(&self) -> String {
+    pub fn root(&self) -> String {
         format!("/apis/{}/{}", self.group, self.version)
     }
 }
 
 #[derive(Clone, Default)]
-struct Known {
+pub(crate) struct Known {
     /// By the names of their APIServices.
     remotes: Arc<BTreeMap<String, Arc<Remote>>>,
     revision: Revision,
 }
 
 pub(crate) struct Aggregation {
+    store: Store,
+    egress: Egress,
     known: watch::Receiver<Known>,
     certificate: front_proxy::Certificate,
-    said: documents::Said,
+    said: discovery::Said,
     _follower: AbortOnDropHandle<()>,
 }
 
 impl Aggregation {
     /// Starts following the APIServices of this replica.
-    pub fn start(store: Store) -> Aggregation {
+    pub fn start(store: Store, egress: Egress) -> Aggregation {
         let (sender, known) = watch::channel(Known::default());
         Aggregation {
             known,
             certificate: front_proxy::Certificate::default(),
-            said: documents::Said::default(),
-            _follower: follow(store, API_SERVICE.prefix(None), sender),
+            said: discovery::Said::default(),
+            _follower: follow(store.clone(), API_SERVICE.prefix(None), sender),
+            store,
+            egress,
         }
+    }
+
+    /// Subscribes to changes of the APIServices.
+    pub fn subscribe(&self) -> watch::Receiver<Known> {
+        self.known.clone()
     }
 
     /// Waits until what was written of APIServices at `revision` is known.
@@ -212,7 +220,8 @@ impl Follower for watch::Sender<Known> {
 
 /// Lets the server behind an APIService answer a request that has been authorized.
 pub(crate) async fn pass_on(
-    caller: &Caller<'_>,
+    aggregator: &Aggregation,
+    identity: &Identity,
     remote: &Remote,
     request: Request<Bytes>,
 ) -> Result<Response<Body>, Status> {
@@ -228,19 +237,19 @@ pub(crate) async fn pass_on(
         ));
     }
     let client = request.extensions().get::<OnUpgrade>().cloned();
-    let onward = onward(remote, caller.identity, request)?;
-    let mut sender = connect(caller.api, remote)
+    let onward = onward(remote, identity, request)?;
+    let mut sender = connect(aggregator, remote)
         .await
         .map_err(|why| unavailable(&why))?;
     let answer = sender.send_request(onward).await;
     let answer = answer.map_err(|error| unavailable(&error.to_string()))?;
     if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-        return reach::switch(client, answer);
+        return node_client::switch(client, answer);
     }
     let (parts, body) = answer.into_parts();
-    let mut response = Response::new(reach::pass_on(body, sender));
+    let mut response = Response::new(node_client::pass_on(body, sender));
     *response.status_mut() = parts.status;
-    *response.headers_mut() = proxy::back(parts.headers, "");
+    *response.headers_mut() = back(parts.headers, "");
     response.extensions_mut().insert(pretty::Verbatim);
     Ok(response)
 }
@@ -261,8 +270,8 @@ fn onward(
     let upgrades = parts.headers.contains_key(header::UPGRADE);
     let headers = onward.headers_mut();
     for (name, value) in &parts.headers {
-        let kept = !proxy::HOP.contains(name) || (upgrades && *name == header::CONNECTION);
-        if kept && !reach::is_private(name) && !name.as_str().starts_with(TOLD) {
+        let kept = !HOP.contains(name) || (upgrades && *name == header::CONNECTION);
+        if kept && !node_client::is_private(name) && !name.as_str().starts_with(TOLD) {
             headers.append(name, value.clone());
         }
     }
@@ -296,19 +305,27 @@ fn introduce(remote: &Remote, identity: &Identity, headers: &mut HeaderMap) -> R
 }
 
 /// Opens a connection on which this server shows who it is.
-async fn connect(api: &Api, remote: &Remote) -> Result<SendRequest<Full<Bytes>>, String> {
+async fn connect(
+    aggregator: &Aggregation,
+    remote: &Remote,
+) -> Result<SendRequest<Full<Bytes>>, String> {
     let mut tls = match remote.is_believed {
         true => trireme_client::unverified_config().map_err(|error| error.to_string())?,
-        false => trust::config(&remote.bundle)?,
+        false => ca_bundle::config(&remote.bundle)?,
     };
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
-    tls.client_auth_cert_resolver = api.aggregation.certificate.get(&api.store)?;
+    tls.client_auth_cert_resolver = aggregator.certificate.get(&aggregator.store)?;
     let tls = Arc::new(tls);
     let dialled = async {
-        let stream = proxy::dial(api, &remote.namespace, &remote.service, remote.port)
-            .await
-            .map_err(|status| status.message)?;
-        reach::converse(reach::tls(&tls, &remote.host(), stream).await?).await
+        let stream = dial(
+            &aggregator.egress,
+            &remote.namespace,
+            &remote.service,
+            remote.port,
+        )
+        .await
+        .map_err(|status| status.message)?;
+        node_client::converse(node_client::tls(&tls, &remote.host(), stream).await?).await
     };
     tokio::time::timeout(DIAL_TIMEOUT, dialled)
         .await
@@ -316,11 +333,20 @@ async fn connect(api: &Api, remote: &Remote) -> Result<SendRequest<Full<Bytes>>,
 }
 
 /// A question of this server's own.
-async fn ask(api: &Api, remote: &Remote, path: &str) -> Result<Bytes, String> {
-    call(api, remote, Method::GET, path).await
+pub(crate) async fn ask(
+    aggregator: &Aggregation,
+    remote: &Remote,
+    path: &str,
+) -> Result<Bytes, String> {
+    call(aggregator, remote, Method::GET, path).await
 }
 
-async fn call(api: &Api, remote: &Remote, method: Method, path: &str) -> Result<Bytes, String> {
+async fn call(
+    aggregator: &Aggregation,
+    remote: &Remote,
+    method: Method,
+    path: &str,
+) -> Result<Bytes, String> {
     let asked = async {
         let mut request = Request::new(Full::default());
         *request.method_mut() = method;
@@ -330,7 +356,7 @@ async fn call(api: &Api, remote: &Remote, method: Method, path: &str) -> Result<
         headers.insert(header::ACCEPT, json);
         let identity = Identity::new("system:kube-aggregator", [MASTERS]);
         introduce(remote, &identity, headers).map_err(|status| status.message)?;
-        let mut sender = connect(api, remote).await?;
+        let mut sender = connect(aggregator, remote).await?;
         let answer = sender.send_request(request).await;
         let answer = answer.map_err(|error| error.to_string())?;
         let code = answer.status();
@@ -362,12 +388,12 @@ const NOT_IN_PATHS: &AsciiSet = &CONTROLS
 
 /// What a server of others says at a path of a group, in whichever version it has; `None` where nobody serves the group.
 pub(crate) async fn ask_group(
-    api: &Api,
+    aggregator: &Aggregation,
     group: &str,
     path: &str,
     query: &[(&str, String)],
 ) -> Option<Result<Value, RequestError>> {
-    let remotes = api.aggregation.remotes();
+    let remotes = aggregator.remotes();
     let remote = remotes.iter().find(|remote| remote.group == group)?;
     if !remote.is_available {
         return Some(Err(RequestError::Unavailable {
@@ -376,7 +402,12 @@ pub(crate) async fn ask_group(
     }
     let query = Serializer::new(String::new()).extend_pairs(query).finish();
     let path = utf8_percent_encode(path, NOT_IN_PATHS);
-    let answer = ask(api, remote, &format!("{}/{path}?{query}", remote.root())).await;
+    let answer = ask(
+        aggregator,
+        remote,
+        &format!("{}/{path}?{query}", remote.root()),
+    )
+    .await;
     Some(answer.map_err(RequestError::Failed).and_then(|bytes| {
         serde_json::from_slice(&bytes).map_err(|error| RequestError::InvalidJson(error.to_string()))
     }))

@@ -9,10 +9,9 @@ use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use crate::api::Api;
-use crate::document::Document;
-use crate::store::Stored;
-use crate::webhook;
+use crate::egress::{Egress, webhook};
+use crate::storage::document::Document;
+use crate::storage::store::Stored;
 
 /// Objects in one question: a page as kubectl asks for it.
 const BATCH_MAX: usize = 500;
@@ -26,17 +25,21 @@ pub(crate) fn is_needed(kind: &Kind) -> bool {
 }
 
 /// One object as `kind` shows it.
-pub(crate) async fn document(api: &Api, kind: &Kind, stored: Stored) -> Result<Document, Status> {
+pub(crate) async fn document(
+    egress: &Egress,
+    kind: &Kind,
+    stored: Stored,
+) -> Result<Document, Status> {
     if !is_needed(kind) {
         return Document::of(kind, stored);
     }
-    let mut shown = values(api, kind, &[stored]).await?;
+    let mut shown = values(egress, kind, &[stored]).await?;
     Ok(Document::Value(shown.pop().unwrap_or_default()))
 }
 
 /// As many objects as there are, in their order, as `kind` shows them.
 pub(crate) async fn values(
-    api: &Api,
+    egress: &Egress,
     kind: &Kind,
     stored: &[Stored],
 ) -> Result<Vec<Value>, Status> {
@@ -48,30 +51,34 @@ pub(crate) async fn values(
         }
         objects.push(object);
     }
-    convert(api, kind, &mut objects).await?;
+    convert(egress, kind, &mut objects).await?;
     Ok(objects)
 }
 
 /// An object of `kind` as it is kept.
-pub(crate) async fn kept(api: &Api, kind: &Kind, object: Value) -> Result<Value, Status> {
+pub(crate) async fn kept(egress: &Egress, kind: &Kind, object: Value) -> Result<Value, Status> {
     let stored = kind.stored();
     if !kind.is_defined() || stored == *kind {
         return Ok(object);
     }
     let mut objects = [object];
-    convert(api, &stored, &mut objects).await?;
+    convert(egress, &stored, &mut objects).await?;
     let [object] = objects;
     Ok(object)
 }
 
 /// An object of `kind` as it would be shown if it were kept: without what the stored version has no place for.
-pub(crate) async fn rehearsed(api: &Api, kind: &Kind, object: Value) -> Result<Value, Status> {
+pub(crate) async fn rehearsed(
+    egress: &Egress,
+    kind: &Kind,
+    object: Value,
+) -> Result<Value, Status> {
     if !is_needed(kind) {
         return Ok(object);
     }
-    let mut object = kept(api, kind, object).await?;
+    let mut object = kept(egress, kind, object).await?;
     kind.stored().renew(&mut object);
-    convert(api, kind, std::slice::from_mut(&mut object)).await?;
+    convert(egress, kind, std::slice::from_mut(&mut object)).await?;
     Ok(object)
 }
 
@@ -82,7 +89,11 @@ pub(crate) fn is_outdated(kind: &Kind, stored: &Stored) -> bool {
 }
 
 /// Brings objects of a defined kind to the version of `kind`.
-pub(crate) async fn convert(api: &Api, kind: &Kind, objects: &mut [Value]) -> Result<(), Status> {
+pub(crate) async fn convert(
+    egress: &Egress,
+    kind: &Kind,
+    objects: &mut [Value],
+) -> Result<(), Status> {
     let wanted = kind.api_version();
     let mut others: Vec<&mut Value> = objects
         .iter_mut()
@@ -91,13 +102,15 @@ pub(crate) async fn convert(api: &Api, kind: &Kind, objects: &mut [Value]) -> Re
     if let Some(webhook) = kind.converter() {
         for batch in others.chunks_mut(BATCH_MAX) {
             let from = meta::api_version(batch[0]).to_owned();
-            ask(api, webhook, &wanted, batch).await.map_err(|error| {
-                let message = format!(
-                    "conversion webhook for {from}, Kind={} {error}",
-                    kind.kind()
-                );
-                Status::new(500, "", message, None)
-            })?;
+            ask(egress, webhook, &wanted, batch)
+                .await
+                .map_err(|error| {
+                    let message = format!(
+                        "conversion webhook for {from}, Kind={} {error}",
+                        kind.kind()
+                    );
+                    Status::new(500, "", message, None)
+                })?;
         }
     }
     for object in others {
@@ -108,7 +121,7 @@ pub(crate) async fn convert(api: &Api, kind: &Kind, objects: &mut [Value]) -> Re
 
 /// Has a webhook convert these objects.
 async fn ask(
-    api: &Api,
+    egress: &Egress,
     webhook: &Value,
     wanted: &str,
     objects: &mut [&mut Value],
@@ -123,13 +136,13 @@ async fn ask(
                 .filter(|it| matches!(*it, "v1" | "v1beta1"))
         })
         .ok_or("failed: no supported conversion review versions")?;
-    let uid = crate::uid::draw();
+    let uid = crate::request::uid::draw();
     let question = json!({
         "apiVersion": format!("apiextensions.k8s.io/{version}"),
         "kind": REVIEW,
         "request": {"uid": uid, "desiredAPIVersion": wanted, "objects": objects},
     });
-    let mut answer = webhook::ask(api, &webhook["clientConfig"], &question)
+    let mut answer = webhook::ask(egress, &webhook["clientConfig"], &question)
         .await
         .map_err(|error| format!("failed: {error}"))?;
     let converted = read(&mut answer, version, &uid).map_err(|error| format!("failed: {error}"))?;

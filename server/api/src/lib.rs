@@ -4,9 +4,13 @@
 //! of a client certificate, or of a token: a service account's, a bootstrap token, or one that others sign.
 //! Out: objects, lists, tables, watch streams, or a `Status` in Kubernetes' own words.
 //!
-//! One handler set over the table of kinds (`trireme_model::kinds`): a path becomes a [`route`], a route and
-//! a method become a typed request, a [`verb`] carries it out, [`respond`] writes the result in the form that
+//! One handler set over the table of kinds (`trireme_model::kinds`): a path becomes a route, a route and
+//! a method become a typed request, a verb carries it out, the response encoder writes the result in the form that
 //! the client accepts. gRPC maps to the same typed requests.
+//!
+//! The modules are layers. Each imports only those listed before it, which `cargo xtask tidy` checks: [`config`],
+//! [`metrics`], [`request`], [`storage`], [`egress`], [`auth`], [`filters`], [`conversion`], [`aggregation`],
+//! [`admission`], [`registry`], [`controllers`], [`endpoints`], [`server`].
 //!
 //! Invariants:
 //! - What is served besides the built-in kinds follows from the definitions that this server's replica has.
@@ -24,53 +28,29 @@
 
 mod admission;
 mod aggregation;
-mod api;
-mod audit;
-mod authenticate;
-mod authorize;
-mod body;
-mod bootstrap;
+mod auth;
 mod config;
+mod controllers;
 mod conversion;
-mod definitions;
-mod document;
-mod document_page;
-mod failure;
-mod grpc;
-mod handle;
-mod identity;
-mod impersonate;
-mod issuers;
+mod egress;
+mod endpoints;
+mod filters;
 mod metrics;
-mod offload;
-mod params;
-mod pretty;
-mod proxy;
-mod reach;
-mod respond;
-mod route;
-mod secret_access;
-mod serve;
-mod shape;
-mod store;
-mod stream_proxy;
-mod subresource;
-mod token;
-mod turns;
-mod uid;
-mod usage;
-mod verb;
-mod views;
-mod watch_body;
-mod webhook;
+mod registry;
+mod request;
+mod server;
+mod storage;
 
 pub use admission::{Ground, Operation, OuterStage, OuterStages, Review};
-pub use api::{Api, ConfigError, bootstrap_objects};
-pub use audit::{Audit, AuditLog};
-pub use authenticate::MeshToken;
-pub use config::{ApiConfig, Limits};
-pub use grpc::{GrpcServices, Permission};
-pub use identity::{Identity, MASTERS, NODES};
-pub use offload::{BlockingPool, Executor};
-pub use respond::{Body, BodyError};
-pub use serve::{Listener, Port, serve};
+pub use auth::authenticate::MeshToken;
+pub use config::ConfigError;
+pub use config::Limits;
+pub use endpoints::grpc::GrpcServices;
+pub use filters::audit::{Audit, AuditLog};
+pub use request::identity::{Identity, MASTERS, NODES};
+pub use request::offload::{BlockingPool, Executor};
+pub use request::respond::{Body, BodyError};
+pub use server::api::{Api, bootstrap_objects};
+pub use server::config::ApiConfig;
+pub use server::permission::Permission;
+pub use server::serve::{Listener, Port, serve};

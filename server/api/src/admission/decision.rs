@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use trireme_model::meta;
 use trireme_model::status::Status;
 
-use super::difference::Difference;
+use super::diff::Difference;
 use super::review::{Remarks, Review, Write};
 use super::{Ground, OuterStage};
 

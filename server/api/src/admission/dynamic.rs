@@ -1,17 +1,17 @@
 //! Webhooks and policies that users have registered (admissionregistration.k8s.io), as the last of the stages.
 //!
-//! Each server follows them on its own replica ([`table`]). A write is shown to those whose rules mean it, in the version
-//! that they name ([`subject`]): first [`Changes`] lets policies and webhooks change it, one after the other, then [`Checks`]
+//! Each server follows them on its own replica ([`configuration`]). A write is shown to those whose rules mean it, in the version
+//! that they name ([`admission_request`]): first [`Changes`] lets policies and webhooks change it, one after the other, then [`Checks`]
 //! asks all others whether it may be. What is registered is never itself shown to anybody: who got it wrong could not put it
-//! right. What passes where nobody answers is in [`spared`].
+//! right. What passes where nobody answers is in [`exemptions`].
 
-mod authority;
+mod admission_request;
+mod cel_authorizer;
+mod configuration;
+mod exemptions;
 mod parameters;
 mod policy;
-mod spared;
-mod subject;
-mod table;
-mod types;
+mod type_checking;
 mod webhook;
 
 use async_trait::async_trait;
@@ -20,14 +20,14 @@ use serde_json::Value;
 use trireme_model::kinds::{Kind, MUTATING_WEBHOOK_CONFIGURATION};
 use trireme_model::status::Status;
 
-use super::difference::Difference;
+use super::diff::Difference;
 use super::review::Review;
 use super::{Ground, OuterStage};
+use admission_request::{kinds, means, namespace_object};
+pub(crate) use configuration::Registered;
+use configuration::Table;
 use policy::Verdict;
-use subject::{kinds, means, namespace_object};
-pub(crate) use table::Registered;
-use table::Table;
-pub(super) use types::TypeChecking;
+pub(super) use type_checking::TypeChecking;
 
 fn is_exempt(review: &Review<'_>) -> bool {
     review.kind().group() == MUTATING_WEBHOOK_CONFIGURATION.group()
@@ -57,7 +57,7 @@ impl OuterStage for Changes {
     }
 
     fn concerns(&self, review: &Review<'_>) -> bool {
-        let table = review.api().registered.table();
+        let table = review.context().registered.table();
         if table.changing.is_empty() && table.mutating.is_empty() || is_exempt(review) {
             return false;
         }
@@ -68,7 +68,7 @@ impl OuterStage for Changes {
     }
 
     async fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let table = review.api().registered.table();
+        let table = review.context().registered.table();
         let kinds = kinds(review);
         let policies = (0..table.mutating.len()).map(Step::Policy);
         let webhooks = (0..table.changing.len()).map(Step::Webhook);
@@ -138,7 +138,7 @@ impl OuterStage for Checks {
     }
 
     fn concerns(&self, review: &Review<'_>) -> bool {
-        let table = review.api().registered.table();
+        let table = review.context().registered.table();
         if table.checking.is_empty() && table.validating.is_empty() || is_exempt(review) {
             return false;
         }
@@ -157,7 +157,7 @@ impl OuterStage for Checks {
     }
 
     async fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let table = review.api().registered.table();
+        let table = review.context().registered.table();
         let kinds = kinds(review);
         let namespace = namespace_object(review)?;
         let namespace = namespace.as_ref();

@@ -8,16 +8,15 @@ use trireme_model::status::Status;
 use trireme_model::{Value, apply, defaults, meta, resize, strategy};
 use trireme_state::{Compare, Revision, Txn};
 
-use super::Stage;
 use super::decision::{Decisions, Halt};
-use super::difference::same;
-use crate::api::Api;
-use crate::audit;
-use crate::identity::Identity;
-use crate::params::WriteOptions;
-use crate::route::Target;
-use crate::verb::Caller;
-use crate::verb::delete::DeleteOptions;
+use super::diff::same;
+use super::{AdmissionContext, Stage};
+use crate::filters::audit;
+use crate::request::clock;
+use crate::request::delete_options::DeleteOptions;
+use crate::request::identity::Identity;
+use crate::request::params::WriteOptions;
+use crate::request::route::Target;
 
 /// What a request does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +46,8 @@ impl Options<'_> {
 
 /// What stays of a write over all its attempts.
 pub(crate) struct Write<'a> {
-    pub caller: Caller<'a>,
+    pub context: &'a AdmissionContext,
+    pub identity: &'a Identity,
     pub target: &'a Target,
     /// Whose rules the object follows, in whose form it is changed.
     pub kind: Kind,
@@ -61,13 +61,15 @@ pub(crate) struct Write<'a> {
 
 impl<'a> Write<'a> {
     pub fn new(
-        caller: &Caller<'a>,
+        context: &'a AdmissionContext,
+        identity: &'a Identity,
         target: &'a Target,
         operation: Operation,
         options: Options<'a>,
     ) -> Write<'a> {
         Write {
-            caller: *caller,
+            context,
+            identity,
             target,
             kind: target.kind.worked(),
             operation,
@@ -139,7 +141,7 @@ impl<'a> Review<'a> {
             object,
             remarks: Remarks::default(),
             beside: Txn::default(),
-            now: write.caller.api.now(),
+            now: clock::now(),
         }
     }
 
@@ -172,7 +174,7 @@ impl<'a> Review<'a> {
     }
 
     pub fn identity(&self) -> &Identity {
-        self.write.caller.identity
+        self.write.identity
     }
 
     pub fn dry_run(&self) -> bool {
@@ -223,8 +225,8 @@ impl<'a> Review<'a> {
         self.remarks.notes.push((name.into(), note.into()));
     }
 
-    pub(super) fn api(&self) -> &'a Api {
-        self.write.caller.api
+    pub(super) fn context(&self) -> &'a AdmissionContext {
+        self.write.context
     }
 
     /// An object itself is created, not a part of one or an act.
@@ -287,7 +289,7 @@ impl<'a> Review<'a> {
     fn fit(&mut self) -> Result<(), Status> {
         let (kind, new) = (&self.write.kind, &mut self.object);
         // The cluster's own parts find again exactly what they wrote: a ReplicaSet's template is held against its Deployment's.
-        if !self.write.caller.identity.is_own()
+        if !self.write.identity.is_own()
             && (self.old.is_some() || self.write.target.part().is_empty())
         {
             defaults::zeros::settle(kind, new, self.old);
@@ -325,7 +327,7 @@ impl<'a> Review<'a> {
 
     /// The mutating stages.
     pub(crate) fn mutate(&mut self, decisions: &Decisions) -> Result<(), Halt> {
-        let chain = &self.api().chain;
+        let chain = &self.context().chain;
         let mut rewritten = false;
         for stage in &chain.mutating {
             match stage {
@@ -351,7 +353,7 @@ impl<'a> Review<'a> {
     /// Brings the object in order between two who change it from outside, as far as that can be done now: whoever comes after
     /// them looks at it again.
     pub(super) fn refit(&mut self) {
-        let chain = &self.api().chain;
+        let chain = &self.context().chain;
         if self.object.is_null() || self.fit().is_err() {
             return;
         }
@@ -364,7 +366,7 @@ impl<'a> Review<'a> {
 
     /// The validating stages.
     pub(crate) fn validate(&mut self, decisions: &Decisions) -> Result<(), Halt> {
-        for stage in &self.api().chain.validating {
+        for stage in &self.context().chain.validating {
             match stage {
                 Stage::Outer(stage) if stage.concerns(self) => {
                     decisions.recall(stage, false, self)?;

@@ -10,8 +10,7 @@ use tokio::time::Instant;
 use trireme_model::Value;
 use trireme_model::aggregation::documents::{Part, piece};
 
-use super::{Remote, ask};
-use crate::api::Api;
+use super::{Aggregation, Remote, ask};
 
 /// An answer is given again for so long, silence too: who looks at all there is waits for a server at most once in this time.
 const FRESH: Duration = Duration::from_secs(10);
@@ -33,9 +32,9 @@ const RESOURCES: &str = "resources";
 const OPENAPI_V2: &str = "/openapi/v2";
 const OPENAPI_V3: &str = "/openapi/v3";
 
-async fn said(api: &Api, remote: &Remote, what: &'static str) -> Entry {
+async fn said(aggregator: &Aggregation, remote: &Remote, what: &'static str) -> Entry {
     let entries = || {
-        let said = &api.aggregation.said.0;
+        let said = &aggregator.said.0;
         said.lock().unwrap_or_else(PoisonError::into_inner)
     };
     let key = (remote.name.clone(), what);
@@ -51,7 +50,7 @@ async fn said(api: &Api, remote: &Remote, what: &'static str) -> Entry {
         path => path,
     };
     let answer = match remote.is_available {
-        true => ask(api, remote, path).await,
+        true => ask(aggregator, remote, path).await,
         false => Err("it is not there".to_owned()),
     };
     let answer = answer.and_then(|bytes| {
@@ -66,7 +65,7 @@ async fn said(api: &Api, remote: &Remote, what: &'static str) -> Entry {
         is_current: answer.is_ok(),
         document: answer.ok().or(known.and_then(|known| known.document)),
     };
-    let remotes = api.aggregation.known.borrow().remotes.clone();
+    let remotes = aggregator.known.borrow().remotes.clone();
     let mut entries = entries();
     entries.retain(|(name, _), _| remotes.contains_key(name));
     entries.insert(key, entry.clone());
@@ -74,9 +73,9 @@ async fn said(api: &Api, remote: &Remote, what: &'static str) -> Entry {
 }
 
 /// The resources of all of them.
-pub(crate) async fn parts(api: &Api) -> Vec<Part> {
-    let remotes = api.aggregation.remotes();
-    let said = join_all(remotes.iter().map(|it| said(api, it, RESOURCES))).await;
+pub(crate) async fn parts(aggregator: &Aggregation) -> Vec<Part> {
+    let remotes = aggregator.remotes();
+    let said = join_all(remotes.iter().map(|it| said(aggregator, it, RESOURCES))).await;
     let part = |(remote, said): (&Arc<Remote>, Entry)| Part {
         group: remote.group.clone(),
         version: remote.version.clone(),
@@ -87,16 +86,16 @@ pub(crate) async fn parts(api: &Api) -> Vec<Part> {
 }
 
 /// Where they are.
-pub(crate) fn paths(api: &Api) -> Vec<String> {
-    let remotes = api.aggregation.remotes();
+pub(crate) fn paths(aggregator: &Aggregation) -> Vec<String> {
+    let remotes = aggregator.remotes();
     let pages = |remote: &Arc<Remote>| [format!("/apis/{}", remote.group), remote.root()];
     remotes.iter().flat_map(pages).collect()
 }
 
 /// Adds to the index of `/openapi/v3` where the documents of the others are: here, too, by way of this server.
-pub(crate) async fn add_v3(api: &Api, index: &mut Value) {
-    let remotes = api.aggregation.remotes();
-    let said = join_all(remotes.iter().map(|it| said(api, it, OPENAPI_V3))).await;
+pub(crate) async fn add_v3(aggregator: &Aggregation, index: &mut Value) {
+    let remotes = aggregator.remotes();
+    let said = join_all(remotes.iter().map(|it| said(aggregator, it, OPENAPI_V3))).await;
     for (remote, said) in remotes.iter().zip(said) {
         let path = remote.root();
         let path = path.trim_start_matches('/');
@@ -109,9 +108,9 @@ pub(crate) async fn add_v3(api: &Api, index: &mut Value) {
 }
 
 /// What the others' OpenAPI v2 documents say of their groups.
-pub(crate) async fn v2(api: &Api) -> Vec<Value> {
-    let remotes = api.aggregation.remotes();
-    let said = join_all(remotes.iter().map(|it| said(api, it, OPENAPI_V2))).await;
+pub(crate) async fn v2(aggregator: &Aggregation) -> Vec<Value> {
+    let remotes = aggregator.remotes();
+    let said = join_all(remotes.iter().map(|it| said(aggregator, it, OPENAPI_V2))).await;
     let told = remotes.iter().zip(said).filter_map(|(remote, said)| {
         let document = said.document?;
         Some(piece(&document, &remote.group, &remote.version))

@@ -7,23 +7,22 @@ use trireme_model::kinds::NAMESPACE;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use super::{NOT_IN_PATHS, Remote, ask, call};
-use crate::api::Api;
+use super::{Aggregation, NOT_IN_PATHS, Remote, ask, call};
 
 /// Objects of one kind that one attempt deletes singly; the controller comes again for the rest.
 const PAGE: usize = 100;
 
 /// Fails as long as something is left. Servers that are not there hold no namespace up, and neither does one whose own Service
 /// has gone with it.
-pub(crate) async fn delete(api: &Api, namespace: &str) -> Result<(), Status> {
-    let stored = api.store.read_value(&NAMESPACE.key("", namespace))?;
+pub(crate) async fn delete(aggregator: &Aggregation, namespace: &str) -> Result<(), Status> {
+    let stored = aggregator.store.read_value(&NAMESPACE.key("", namespace))?;
     if stored.is_none_or(|it| meta::deletion_timestamp(&it).is_none()) {
         return Ok(());
     }
     let mut verdict = Ok(());
-    for remote in api.aggregation.remotes() {
+    for remote in aggregator.remotes() {
         if remote.is_available && remote.namespace != namespace {
-            verdict = verdict.and(of_server(api, &remote, namespace).await);
+            verdict = verdict.and(of_server(aggregator, &remote, namespace).await);
         }
     }
     verdict.map_err(|why| {
@@ -31,10 +30,14 @@ pub(crate) async fn delete(api: &Api, namespace: &str) -> Result<(), Status> {
     })
 }
 
-async fn of_server(api: &Api, remote: &Remote, namespace: &str) -> Result<(), String> {
+async fn of_server(
+    aggregator: &Aggregation,
+    remote: &Remote,
+    namespace: &str,
+) -> Result<(), String> {
     let root = remote.root();
     let mut verdict = Ok(());
-    for resource in list(api, remote, &root, "resources").await? {
+    for resource in list(aggregator, remote, &root, "resources").await? {
         let plural = resource["name"].as_str().unwrap_or_default();
         let can = |verb: &str| {
             resource["verbs"]
@@ -48,14 +51,24 @@ async fn of_server(api: &Api, remote: &Remote, namespace: &str) -> Result<(), St
         let path = format!("{root}/namespaces/{namespace}/{plural}");
         let page = format!("{path}?limit={PAGE}");
         if can("deletecollection") {
-            call(api, remote, Method::DELETE, &path).await?;
+            call(aggregator, remote, Method::DELETE, &path).await?;
         } else {
-            for object in list(api, remote, &page, "items").await?.iter().take(PAGE) {
+            for object in list(aggregator, remote, &page, "items")
+                .await?
+                .iter()
+                .take(PAGE)
+            {
                 let name = utf8_percent_encode(meta::name(object), NOT_IN_PATHS);
-                call(api, remote, Method::DELETE, &format!("{path}/{name}")).await?;
+                call(
+                    aggregator,
+                    remote,
+                    Method::DELETE,
+                    &format!("{path}/{name}"),
+                )
+                .await?;
             }
         }
-        if let Some(left) = list(api, remote, &page, "items").await?.first() {
+        if let Some(left) = list(aggregator, remote, &page, "items").await?.first() {
             verdict = Err(format!(
                 "{plural}.{} {:?} is still there",
                 remote.group,
@@ -66,8 +79,13 @@ async fn of_server(api: &Api, remote: &Remote, namespace: &str) -> Result<(), St
     verdict
 }
 
-async fn list(api: &Api, remote: &Remote, path: &str, field: &str) -> Result<Vec<Value>, String> {
-    let answer: Value = serde_json::from_slice(&ask(api, remote, path).await?)
+async fn list(
+    aggregator: &Aggregation,
+    remote: &Remote,
+    path: &str,
+    field: &str,
+) -> Result<Vec<Value>, String> {
+    let answer: Value = serde_json::from_slice(&ask(aggregator, remote, path).await?)
         .map_err(|error| format!("{path}: {error}"))?;
     Ok(answer[field].as_array().cloned().unwrap_or_default())
 }

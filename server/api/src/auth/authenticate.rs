@@ -9,11 +9,39 @@ use trireme_model::kinds::SECRET;
 use trireme_model::status::Status;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::admission::injection::template::TOKEN_AUDIENCE;
-use crate::api::Api;
-use crate::identity::Identity;
-use crate::impersonate::{self, impersonate};
-use crate::store::Freshness;
+use super::authorize::Authorizer;
+use super::oidc::Issuers;
+use super::token::TokenKey;
+use crate::auth::impersonate::{self, impersonate};
+use crate::request::clock;
+use crate::request::identity::Identity;
+use crate::storage::store::{Freshness, Store};
+
+/// The audience of the service account tokens that mesh proxies present.
+pub(crate) const TOKEN_AUDIENCE: &str = "istio-ca";
+
+/// The keys and state needed to authenticate a request.
+pub(crate) struct Authenticator {
+    /// Holds the service accounts, bound objects and bootstrap tokens that tokens refer to.
+    store: Store,
+    /// Authorizes impersonation.
+    authorizer: Arc<Authorizer>,
+    /// Signs and verifies service account tokens.
+    pub token_key: TokenKey,
+    /// The trusted OIDC issuers.
+    pub issuers: Issuers,
+}
+
+impl Authenticator {
+    pub fn new(store: Store, authorizer: Arc<Authorizer>, token_key: TokenKey) -> Authenticator {
+        Authenticator {
+            store,
+            authorizer,
+            issuers: Issuers::new(token_key.issuer()),
+            token_key,
+        }
+    }
+}
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CertificateError {
@@ -42,14 +70,14 @@ pub(crate) fn from_certificate(der: &[u8]) -> Result<Identity, CertificateError>
 /// Services of Envoy's that proxies call with tokens made for the mesh, which are good for nothing else.
 const MESH_SERVICES: &str = "/envoy.service.";
 
-fn mesh_audiences(api: &Api) -> [&str; 2] {
-    [api.token_key.issuer(), TOKEN_AUDIENCE]
+fn mesh_audiences(authenticator: &Authenticator) -> [&str; 2] {
+    [authenticator.token_key.issuer(), TOKEN_AUDIENCE]
 }
 
 /// Who asks for `path`: the certificate's identity, else the bearer token's, else anonymous; then whom he
 /// impersonates.
 pub(crate) async fn identify(
-    api: &Api,
+    authenticator: &Authenticator,
     certificate: Option<Identity>,
     path: &str,
     headers: &HeaderMap,
@@ -59,16 +87,16 @@ pub(crate) async fn identify(
         None => match bearer(headers)? {
             Some(token) => {
                 let audiences = match path.starts_with(MESH_SERVICES) {
-                    true => &mesh_audiences(api)[..],
-                    false => &[api.token_key.issuer()],
+                    true => &mesh_audiences(authenticator)[..],
+                    false => &[authenticator.token_key.issuer()],
                 };
-                let holder = holder(api, token, audiences).await?;
+                let holder = holder(authenticator, token, audiences).await?;
                 holder.ok_or_else(Status::unauthorized)?
             }
             None => Identity::anonymous(),
         },
     };
-    impersonate(&api.authorizer, identity, headers)
+    impersonate(&authenticator.authorizer, identity, headers)
 }
 
 /// None where a request has no `Authorization`.
@@ -85,14 +113,14 @@ fn bearer(headers: &HeaderMap) -> Result<Option<&str>, Status> {
 /// The token of a service account by which a proxy has opened a stream; in the extensions of its call.
 #[derive(Clone)]
 pub struct MeshToken {
-    api: Arc<Api>,
+    authenticator: Arc<Authenticator>,
     token: String,
 }
 
 impl MeshToken {
     /// Of a request without a certificate that was found to be `identity`'s.
     pub(crate) fn of<B>(
-        api: &Arc<Api>,
+        authenticator: &Arc<Authenticator>,
         identity: &Identity,
         request: &http::Request<B>,
     ) -> Option<Self> {
@@ -101,7 +129,7 @@ impl MeshToken {
             && !request.headers().contains_key(impersonate::USER);
         let token = bearer(request.headers()).ok()?.filter(|_| is_proxy)?;
         Some(Self {
-            api: api.clone(),
+            authenticator: authenticator.clone(),
             token: token.to_owned(),
         })
     }
@@ -109,41 +137,61 @@ impl MeshToken {
     /// Whether it has not ended, and its account and its pod are still there.
     #[must_use]
     pub fn is_good(&self) -> bool {
-        let Self { api, token } = self;
-        let claims = api.token_key.verify(token, &mesh_audiences(api), api.now());
-        claims.is_some_and(|claims| claims.identity(&api.store).is_some())
+        let Self {
+            authenticator,
+            token,
+        } = self;
+        let claims =
+            authenticator
+                .token_key
+                .verify(token, &mesh_audiences(authenticator), clock::now());
+        claims.is_some_and(|claims| claims.identity(&authenticator.store).is_some())
     }
 }
 
 /// Whose bearer token it is, if it is good for one of these audiences.
-async fn holder(api: &Api, token: &str, audiences: &[&str]) -> Result<Option<Identity>, Status> {
-    let Some(claims) = api.token_key.verify(token, audiences, api.now()) else {
-        return guest(api, token).await;
+async fn holder(
+    authenticator: &Authenticator,
+    token: &str,
+    audiences: &[&str],
+) -> Result<Option<Identity>, Status> {
+    let Some(claims) = authenticator
+        .token_key
+        .verify(token, audiences, clock::now())
+    else {
+        return guest(authenticator, token).await;
     };
-    if let Some(identity) = claims.identity(&api.store) {
+    if let Some(identity) = claims.identity(&authenticator.store) {
         return Ok(Some(identity));
     }
     // This server may be behind the one where the account or pod was made.
-    api.store.fresh(Freshness::Linearizable).await?;
-    Ok(claims.identity(&api.store))
+    authenticator.store.fresh(Freshness::Linearizable).await?;
+    Ok(claims.identity(&authenticator.store))
 }
 
 /// Whose token it is, if no service account's: a bootstrap token, or one that an issuer elsewhere has signed.
-pub(crate) async fn guest(api: &Api, token: &str) -> Result<Option<Identity>, Status> {
+pub(crate) async fn guest(
+    authenticator: &Authenticator,
+    token: &str,
+) -> Result<Option<Identity>, Status> {
     let Some((id, secret)) = bootstrap::parse(token) else {
-        return Ok(api.issuers.identify(token, api.now()).await);
+        return Ok(authenticator.issuers.identify(token, clock::now()).await);
     };
-    if let Some(identity) = bootstrapper(api, id, secret)? {
+    if let Some(identity) = bootstrapper(authenticator, id, secret)? {
         return Ok(Some(identity));
     }
     // It may have been made on another server a moment ago.
-    api.store.fresh(Freshness::Linearizable).await?;
-    bootstrapper(api, id, secret)
+    authenticator.store.fresh(Freshness::Linearizable).await?;
+    bootstrapper(authenticator, id, secret)
 }
 
-fn bootstrapper(api: &Api, id: &str, secret: &str) -> Result<Option<Identity>, Status> {
+fn bootstrapper(
+    authenticator: &Authenticator,
+    id: &str,
+    secret: &str,
+) -> Result<Option<Identity>, Status> {
     let key = SECRET.key(bootstrap::NAMESPACE, &bootstrap::secret_name(id));
-    let stored = api.store.read_value(&key)?;
-    let groups = stored.and_then(|stored| bootstrap::groups(&stored, id, secret, api.now()));
+    let stored = authenticator.store.read_value(&key)?;
+    let groups = stored.and_then(|stored| bootstrap::groups(&stored, id, secret, clock::now()));
     Ok(groups.map(|groups| Identity::new(format!("system:bootstrap:{id}"), groups)))
 }

@@ -1,44 +1,27 @@
 //! May this identity do that? Masters pass; node agents by the node authorizer; everyone by RBAC.
 
 pub(crate) mod node;
-pub(crate) mod policy;
-pub(crate) mod review;
+pub(crate) mod rbac;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
-use trireme_model::selector::{FieldSelector, LabelSelector};
 use trireme_model::status::Status;
 use trireme_state::{Event, EventKind, Revision};
 
-use crate::failure;
-use crate::identity::Identity;
-use crate::store::{Follower, Store, follow};
-use policy::Policy;
+use crate::request::attributes::Attributes;
+use crate::request::errors;
+use crate::request::identity::Identity;
+use crate::storage::store::{Follower, Store, follow};
+use rbac::Policy;
 
 /// All four RBAC kinds are kept under it.
 const RBAC_PREFIX: &str = "/registry/rbac.authorization.k8s.io/";
 /// How long a write of a role waits for this server's own rules to contain it, so that the next request
 /// of the same client meets them. The rules are at most a watch event behind.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// What is asked for.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Attributes<'a> {
-    pub verb: &'a str,
-    pub group: &'a str,
-    pub resource: &'a str,
-    pub subresource: &'a str,
-    /// `None` at the cluster scope.
-    pub namespace: Option<&'a str>,
-    pub name: &'a str,
-    /// Set for paths that are no resources; the fields above except `verb` are empty then.
-    pub path: Option<&'a str>,
-    pub field_selector: Option<&'a FieldSelector>,
-    pub label_selector: Option<&'a LabelSelector>,
-}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Decision {
@@ -114,8 +97,8 @@ impl Authorizer {
             return Err(Status::unauthorized());
         }
         Err(match attributes.path {
-            Some(path) => failure::forbidden_path(identity, attributes.verb, path),
-            None => failure::forbidden_resource(
+            Some(path) => errors::forbidden_path(identity, attributes.verb, path),
+            None => errors::forbidden_resource(
                 identity,
                 attributes.verb,
                 attributes.group,

@@ -9,8 +9,9 @@ use http::{HeaderMap, HeaderValue};
 use percent_encoding::percent_decode_str;
 use trireme_model::status::Status;
 
-use crate::authorize::{Attributes, Authorizer};
-use crate::identity::{ANONYMOUS, AUTHENTICATED, Identity, UNAUTHENTICATED};
+use crate::auth::authorize::Authorizer;
+use crate::request::attributes::Attributes;
+use crate::request::identity::{ANONYMOUS, AUTHENTICATED, Identity, UNAUTHENTICATED};
 
 /// The header that names whom a request is to count as.
 pub(crate) const USER: &str = "impersonate-user";

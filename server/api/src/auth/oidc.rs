@@ -4,9 +4,9 @@
 //! his own users, and those only for a key that he has not shown before. What a token says becomes a user in
 //! `trireme_model::authentication`.
 
-mod fetch;
-mod keys;
-mod mesh;
+mod discovery;
+mod jwks;
+pub(crate) mod mesh_jwks;
 mod token;
 
 use std::sync::{Arc, PoisonError, RwLock};
@@ -14,8 +14,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use trireme_jwt::Token;
 use trireme_model::authentication::{Anonymous, Configuration, InvalidConfiguration, Issuer, User};
 
-use crate::identity::Identity;
-use keys::{Keys, Place};
+use crate::request::identity::Identity;
+use jwks::{Keys, Place};
 
 /// Whom this server believes besides the cluster itself.
 pub(crate) struct Issuers {

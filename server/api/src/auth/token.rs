@@ -9,9 +9,9 @@ use trireme_jwt::{Dialect, SignError, SigningKey, Token};
 use trireme_model::kinds::{Kind, NODE, POD, SECRET, SERVICE_ACCOUNT};
 use trireme_model::meta;
 
-use crate::api::ConfigError;
-use crate::identity::Identity;
-use crate::store::Store;
+use crate::config::ConfigError;
+use crate::request::identity::Identity;
+use crate::storage::store::Store;
 
 pub(crate) const KEYS_PATH: &str = "/openid/v1/jwks";
 
@@ -113,7 +113,7 @@ impl TokenKey {
             "iat": now.as_second(),
             "nbf": now.as_second(),
             "iss": self.issuer,
-            "jti": crate::uid::draw(),
+            "jti": crate::request::uid::draw(),
             "sub": format!("system:serviceaccount:{}:{}", grant.namespace, grant.name),
             "kubernetes.io": private,
         });

@@ -9,16 +9,19 @@ use trireme_model::kinds::{API_SERVICE, ENDPOINT_SLICE, SERVICE, set_definition_
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use super::{Remote, ask, front_proxy};
-use crate::api::Api;
-use crate::identity::Identity;
-use crate::params::WriteOptions;
-use crate::route::Target;
-use crate::store::Stored;
-use crate::verb::create::ensure;
-use crate::verb::delete::{DeleteOptions, delete};
-use crate::verb::update::{UpdateRequest, update};
-use crate::verb::{Caller, Outcome};
+use super::front_proxy;
+use crate::aggregation::{Aggregation, Remote, ask};
+use crate::registry::Registry;
+use crate::registry::verb::create::ensure;
+use crate::registry::verb::delete::delete;
+use crate::registry::verb::update::{UpdateRequest, update};
+use crate::registry::verb::{Caller, Outcome};
+use crate::request::clock;
+use crate::request::delete_options::DeleteOptions;
+use crate::request::identity::Identity;
+use crate::request::params::WriteOptions;
+use crate::request::route::Target;
+use crate::storage::store::{Store, Stored};
 
 /// Between looks while all servers answer, and while one does not. A look costs a server a page of text.
 const PERIOD: Duration = Duration::from_secs(5);
@@ -27,13 +30,16 @@ const RETRY: Duration = Duration::from_secs(1);
 const BREATH: Duration = Duration::from_millis(100);
 
 /// Goes on for as long as it is polled. `client_authority` is the PEM of whom clients have their certificates from.
-pub(crate) async fn keep(api: &Arc<Api>, client_authority: &str) {
+pub(crate) async fn keep(registry: &Arc<Registry>, client_authority: &str) {
     let identity = Identity::server();
     let caller = Caller {
-        api,
+        registry,
         identity: &identity,
     };
-    let (mut kinds, mut known) = (api.follow_kinds(), api.aggregation.known.clone());
+    let (mut kinds, mut known) = (
+        registry.definitions.subscribe(),
+        registry.aggregation.subscribe(),
+    );
     loop {
         kinds.mark_unchanged();
         known.mark_unchanged();
@@ -56,16 +62,21 @@ pub(crate) async fn keep(api: &Arc<Api>, client_authority: &str) {
 /// Answers whether all servers do.
 async fn round(caller: &Caller<'_>, client_authority: &str) -> Result<bool, Status> {
     front_proxy::ensure(caller, client_authority).await?;
-    let (api, kinds) = (caller.api, caller.api.kinds());
+    let (registry, kinds) = (caller.registry, caller.registry.definitions.kinds());
     for wanted in aggregation::local(&kinds) {
         ensure(caller, API_SERVICE, wanted).await?;
     }
-    let (kvs, _) = api.store.read_prefix(&API_SERVICE.prefix(None))?;
+    let (kvs, _) = registry.store.read_prefix(&API_SERVICE.prefix(None))?;
     let stored: Vec<Value> = kvs
         .iter()
         .map(|kv| Stored::new(kv).value())
         .collect::<Result<_, _>>()?;
-    let verdicts = join_all(stored.iter().map(|it| judge(api, it))).await;
+    let verdicts = join_all(
+        stored
+            .iter()
+            .map(|it| judge(&registry.store, &registry.aggregation, it)),
+    )
+    .await;
     let mut calm = true;
     for (api_service, verdict) in stored.iter().zip(verdicts) {
         let target = Target::object(API_SERVICE, "", meta::name(api_service));
@@ -93,22 +104,24 @@ async fn round(caller: &Caller<'_>, client_authority: &str) -> Result<bool, Stat
     Ok(calm)
 }
 
-async fn judge(api: &Api, api_service: &Value) -> Result<Verdict, Status> {
+async fn judge(
+    store: &Store,
+    aggregator: &Aggregation,
+    api_service: &Value,
+) -> Result<Verdict, Status> {
     let Some(remote) = Remote::of(api_service) else {
         return Ok(Verdict::local());
     };
     let (namespace, name) = (remote.namespace.as_str(), remote.service.as_str());
-    let service = api.store.read_value(&SERVICE.key(namespace, name))?;
-    let (kvs, _) = api
-        .store
-        .read_prefix(&ENDPOINT_SLICE.prefix(Some(namespace)))?;
+    let service = store.read_value(&SERVICE.key(namespace, name))?;
+    let (kvs, _) = store.read_prefix(&ENDPOINT_SLICE.prefix(Some(namespace)))?;
     let slices = kvs.iter().filter_map(|kv| Stored::new(kv).value().ok());
     let is_own = |slice: &Value| meta::label(slice, "kubernetes.io/service-name") == Some(name);
     let slices: Vec<Value> = slices.filter(is_own).collect();
     if let Some(verdict) = aggregation::obstacle(api_service, service.as_ref(), &slices) {
         return Ok(verdict);
     }
-    let answer = ask(api, &remote, &remote.root()).await;
+    let answer = ask(aggregator, &remote, &remote.root()).await;
     Ok(Verdict::asked(answer.map(|_| ())))
 }
 
@@ -123,7 +136,7 @@ async fn tell(
         reason,
         message,
     } = verdict;
-    let now = caller.api.now();
+    let now = clock::now();
     set_definition_condition(&mut object, AVAILABLE, status, reason, message, now);
     let request = UpdateRequest {
         target: Target {

@@ -1,11 +1,11 @@
 //! What every cluster has from its first moment.
 
 mod classes;
-mod components;
+mod component_roles;
 mod gateways;
-mod ranges;
-mod renewal;
+mod rbac_reconcile;
 mod roles;
+mod service_cidr;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,20 +16,32 @@ use trireme_model::kinds::{self, Kind};
 use trireme_model::status::Status;
 use trireme_model::{flowcontrol, meta};
 
-use crate::admission::namespace::PERMANENT;
-use crate::api::Api;
-use crate::identity::Identity;
-use crate::params::WriteOptions;
-use crate::route::Target;
-use crate::verb::Caller;
-use crate::verb::create::ensure as ensure_object;
-use crate::verb::update::{UpdateRequest, update};
+use crate::admission::plugins::namespace_lifecycle::PERMANENT;
+use crate::admission::plugins::service::Network;
+use crate::registry::Registry;
+use crate::registry::verb::Caller;
+use crate::registry::verb::create::ensure as ensure_object;
+use crate::registry::verb::update::{UpdateRequest, update};
+use crate::request::identity::Identity;
+use crate::request::params::WriteOptions;
+use crate::request::route::Target;
+use crate::storage::store::Store;
 
 const API_SERVICE: &str = "kubernetes";
 const API_NAMESPACE: &str = "default";
 const API_PORT: u16 = 443;
 /// Tries of an update of the API's endpoints that races with other servers'.
 const MAX_ATTEMPTS: u32 = 5;
+
+/// The settings that determine the bootstrap objects.
+pub(crate) struct BootstrapConfig {
+    pub service_network: Network,
+    pub cluster_domain: String,
+    /// The endpoints of the `kubernetes` Service.
+    pub server_addresses: Vec<SocketAddr>,
+    /// Whether to create the mesh's ingress and egress gateways.
+    pub mesh_gateways: bool,
+}
 
 /// Namespaces first, since all else lies in them.
 pub(crate) fn objects() -> Vec<Value> {
@@ -70,20 +82,23 @@ pub(crate) fn objects() -> Vec<Value> {
     objects
 }
 
-pub(crate) async fn ensure(api: &Arc<Api>) -> Result<(), Status> {
+pub(crate) async fn ensure(
+    registry: &Arc<Registry>,
+    config: &BootstrapConfig,
+) -> Result<(), Status> {
     let identity = Identity::server();
     let caller = Caller {
-        api,
+        registry,
         identity: &identity,
     };
     let mut all = objects();
-    if api.config.mesh_gateways {
+    if config.mesh_gateways {
         all.extend(gateways::objects(
-            api.service_network,
-            &api.config.cluster_domain,
+            config.service_network,
+            &config.cluster_domain,
         ));
     }
-    let served = api.kinds();
+    let served = registry.definitions.kinds();
     for mut object in all {
         let kind = served
             .find_kind(meta::api_version(&object), meta::kind(&object))
@@ -91,9 +106,8 @@ pub(crate) async fn ensure(api: &Arc<Api>) -> Result<(), Status> {
                 Status::internal(format!("bootstrap: no kind {}", meta::kind(&object)))
             })?;
         if *kind == *kinds::SERVICE && meta::name(&object) == API_SERVICE {
-            object["spec"]["clusterIP"] = api.service_network.api_address().to_string().into();
-            let port = api
-                .config
+            object["spec"]["clusterIP"] = config.service_network.api_address().to_string().into();
+            let port = config
                 .server_addresses
                 .first()
                 .map_or(6443, SocketAddr::port);
@@ -107,26 +121,27 @@ pub(crate) async fn ensure(api: &Arc<Api>) -> Result<(), Status> {
         if !ensure_object(&caller, kind, object).await?
             && let Some(role) = role
         {
-            renewal::renew(&caller, &role).await?;
+            rbac_reconcile::renew(&caller, &role).await?;
         }
     }
-    classes::ensure(&caller).await?;
-    ranges::ensure(&caller).await?;
-    publish_servers(api, &api.config.server_addresses).await
+    classes::ensure(&caller, config.mesh_gateways).await?;
+    service_cidr::ensure(&caller, config.service_network).await?;
+    publish_servers(registry, config.service_network, &config.server_addresses).await
 }
 
 /// Whether somebody has deleted the API's Service or its endpoints.
-pub(crate) fn is_gone(api: &Api) -> bool {
+pub(crate) fn is_gone(store: &Store) -> bool {
     let all = [kinds::SERVICE, kinds::ENDPOINTS, kinds::ENDPOINT_SLICE];
     all.into_iter().any(|kind| {
         let target = Target::object(kind, API_NAMESPACE, API_SERVICE);
-        matches!(api.store.read(&target.key()), Ok(None))
+        matches!(store.read(&target.key()), Ok(None))
     })
 }
 
 /// Sets Endpoints and EndpointSlice of the API's Service: it has no selector, and no pods behind it.
 pub(crate) async fn publish_servers(
-    api: &Arc<Api>,
+    registry: &Arc<Registry>,
+    service_network: Network,
     addresses: &[SocketAddr],
 ) -> Result<(), Status> {
     // What only this machine reaches is no endpoint for anyone.
@@ -140,7 +155,7 @@ pub(crate) async fn publish_servers(
     }
     let identity = Identity::server();
     let caller = Caller {
-        api,
+        registry,
         identity: &identity,
     };
     addresses.sort();
@@ -170,7 +185,7 @@ pub(crate) async fn publish_servers(
             "namespace": API_NAMESPACE,
             "labels": { "kubernetes.io/service-name": API_SERVICE },
         },
-        "addressType": if api.service_network.api_address().is_ipv6() { "IPv6" } else { "IPv4" },
+        "addressType": if service_network.api_address().is_ipv6() { "IPv6" } else { "IPv4" },
         "endpoints": ips
             .iter()
             .map(|ip| json!({ "addresses": [ip], "conditions": { "ready": true } }))

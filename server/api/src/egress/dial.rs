@@ -5,10 +5,10 @@ use trireme_model::Value;
 use trireme_model::kinds::{ENDPOINT_SLICE, SERVICE};
 use trireme_model::status::Status;
 
-use super::{Address, Backend, check_host, of_service, unreached};
-use crate::api::Api;
-use crate::reach::{self, Agent, DIAL_TIMEOUT};
-use crate::store::Stored;
+use super::Egress;
+use super::backend::{Address, Backend, check_host, of_service, unreached};
+use super::node_client::{self, Agent, DIAL_TIMEOUT};
+use crate::storage::store::Stored;
 
 /// What bytes go through both ways.
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -16,12 +16,12 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
 /// Connects to a port of one of the Service's ready endpoints, or of the host that it is another name for.
 pub(crate) async fn dial(
-    api: &Api,
+    egress: &Egress,
     namespace: &str,
     name: &str,
     port: u16,
 ) -> Result<Box<dyn Duplex>, Status> {
-    let service = api
+    let service = egress
         .store
         .read_value(&SERVICE.key(namespace, name))?
         .ok_or_else(|| Status::not_found(SERVICE, name))?;
@@ -37,7 +37,7 @@ pub(crate) async fn dial(
         }
         return dialled;
     }
-    let (slices, _) = api
+    let (slices, _) = egress
         .store
         .read_prefix(&ENDPOINT_SLICE.prefix(Some(namespace)))?;
     let slices: Vec<Value> = slices
@@ -52,7 +52,7 @@ pub(crate) async fn dial(
     };
     match of_service(&address, &service, &slices)? {
         Backend::Pod { node, name, port } => {
-            let agent = Agent::of(api, &node).await?;
+            let agent = Agent::of(egress, &node).await?;
             Ok(Box::new(agent.tunnel(namespace, &name, port).await?))
         }
         Backend::Host { address, port } => direct(&address, port).await,
@@ -61,7 +61,7 @@ pub(crate) async fn dial(
 
 async fn direct(address: &str, port: u16) -> Result<Box<dyn Duplex>, Status> {
     check_host(address)?;
-    let dialled = tokio::time::timeout(DIAL_TIMEOUT, reach::tcp(address, port)).await;
+    let dialled = tokio::time::timeout(DIAL_TIMEOUT, node_client::tcp(address, port)).await;
     let stream = dialled
         .unwrap_or_else(|_| Err("timed out".to_owned()))
         .map_err(|error| unreached(format!("dial tcp {address}:{port}: {error}")))?;

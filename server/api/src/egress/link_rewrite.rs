@@ -31,13 +31,13 @@ const ADDRESSES: &[(&str, &[&str])] = &[
 const RAW: [&str; 4] = ["script", "style", "textarea", "title"];
 
 /// An address as the client has to ask for it, if that differs.
-pub(super) fn moved(address: &str, prefix: &str) -> Option<String> {
+pub(crate) fn moved(address: &str, prefix: &str) -> Option<String> {
     let own = address.starts_with('/') && !address.starts_with("//");
     (own && !address.starts_with(prefix)).then(|| format!("{prefix}{address}"))
 }
 
 /// Puts `prefix` before the addresses in a page that begin with a slash. All else stays, byte by byte.
-pub(super) fn rewrite(page: &[u8], prefix: &str) -> Vec<u8> {
+pub(crate) fn rewrite(page: &[u8], prefix: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(page.len() + 1024);
     let mut rest = page;
     while let Some(at) = find(rest, b"<") {

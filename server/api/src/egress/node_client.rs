@@ -19,8 +19,8 @@ use trireme_model::kinds::NODE;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use crate::api::Api;
-use crate::respond::{self, Body, BodyError};
+use super::Egress;
+use crate::request::respond::{self, Body, BodyError};
 
 /// A node that does not answer within this is called unreachable, while the client still waits.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,8 +38,8 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
-    pub async fn of(api: &Api, node_name: &str) -> Result<Agent, Status> {
-        let node = api
+    pub async fn of(egress: &Egress, node_name: &str) -> Result<Agent, Status> {
+        let node = egress
             .store
             .read_value(&NODE.key("", node_name))?
             .ok_or_else(|| Status::not_found(NODE, node_name))?;
@@ -51,7 +51,7 @@ impl Agent {
         let place = format!("node {node_name} at {host}");
         let dialled = async {
             let stream = tcp(&address, port).await?;
-            let stream = tls(&api.config.node_tls, &address, stream).await?;
+            let stream = tls(&egress.node_tls, &address, stream).await?;
             converse(stream).await
         };
         let sender = tokio::time::timeout(DIAL_TIMEOUT, dialled)

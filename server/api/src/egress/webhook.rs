@@ -3,8 +3,6 @@
 //! A call takes no longer than [`TIMEOUT`], and its answer no more room than [`MAX_ANSWER_BYTES`]. Whom the webhook's
 //! certificate has to come from is in `trust`.
 
-pub(crate) mod trust;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +11,8 @@ use http::{HeaderValue, Method, Request, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
 use trireme_model::Value;
 
-use crate::api::Api;
-use crate::{proxy, reach};
+use super::dial::dial;
+use super::{Egress, ca_bundle, node_client};
 
 /// As long as kube-apiserver waits for the slowest webhook.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -83,30 +81,34 @@ impl Address {
 }
 
 /// Sends a question to the webhook that a `clientConfig` describes, and answers with what it says.
-pub(crate) async fn ask(api: &Api, config: &Value, question: &Value) -> Result<Value, String> {
-    talk(api, config, &Address::of(config)?, question, TIMEOUT).await
+pub(crate) async fn ask(
+    egress: &Egress,
+    config: &Value,
+    question: &Value,
+) -> Result<Value, String> {
+    talk(egress, config, &Address::of(config)?, question, TIMEOUT).await
 }
 
 /// As [`ask`], with less patience, which the webhook is told of.
 pub(crate) async fn ask_within(
-    api: &Api,
+    egress: &Egress,
     config: &Value,
     question: &Value,
     limit: Duration,
 ) -> Result<Value, String> {
     let mut address = Address::of(config)?;
     address.path = format!("{}?timeout={}s", address.path, limit.as_secs());
-    talk(api, config, &address, question, limit).await
+    talk(egress, config, &address, question, limit).await
 }
 
 async fn talk(
-    api: &Api,
+    egress: &Egress,
     config: &Value,
     address: &Address,
     question: &Value,
     limit: Duration,
 ) -> Result<Value, String> {
-    let asked = post(api, config, address, question);
+    let asked = post(egress, config, address, question);
     let answer = tokio::time::timeout(limit, asked)
         .await
         .unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
@@ -115,23 +117,23 @@ async fn talk(
 }
 
 async fn post(
-    api: &Api,
+    egress: &Egress,
     config: &Value,
     address: &Address,
     question: &Value,
 ) -> Result<Value, String> {
     let bundle = config["caBundle"].as_str().unwrap_or("");
-    let tls = Arc::new(trust::config(bundle)?);
+    let tls = Arc::new(ca_bundle::config(bundle)?);
     let mut sender = match &address.place {
         Place::Host(host) => {
-            let stream = reach::tcp(host, address.port).await?;
-            reach::converse(reach::tls(&tls, &address.name, stream).await?).await?
+            let stream = node_client::tcp(host, address.port).await?;
+            node_client::converse(node_client::tls(&tls, &address.name, stream).await?).await?
         }
         Place::Service { namespace, name } => {
-            let stream = proxy::dial(api, namespace, name, address.port)
+            let stream = dial(egress, namespace, name, address.port)
                 .await
                 .map_err(|status| status.message)?;
-            reach::converse(reach::tls(&tls, &address.name, stream).await?).await?
+            node_client::converse(node_client::tls(&tls, &address.name, stream).await?).await?
         }
     };
     let mut request = Request::new(Full::new(Bytes::from(question.to_string())));

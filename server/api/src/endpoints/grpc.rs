@@ -2,7 +2,6 @@
 
 mod health;
 mod members;
-mod permission;
 mod resources;
 mod services;
 
@@ -13,9 +12,9 @@ use tonic::{Code, Status as GrpcStatus};
 use trireme_model::status::Status;
 use trireme_proto::v1::resources_server::ResourcesServer;
 
-use crate::api::Api;
-use crate::respond::{MAX_WARNING_BYTES, MAX_WARNINGS};
-pub use permission::Permission;
+use super::Handler;
+use crate::registry::Registry;
+use crate::request::respond::{MAX_WARNING_BYTES, MAX_WARNINGS};
 pub use services::GrpcServices;
 
 /// Where the Kubernetes Status of an error travels, as JSON.
@@ -25,14 +24,14 @@ const STATUS_KEY: &str = "trireme-status-bin";
 const WARNING_KEY: &str = "trireme-warning-bin";
 
 /// Every gRPC service of this server: ours, those passed in, reflection and health.
-pub(crate) fn services(api: &Arc<Api>) -> GrpcServices {
-    let limit = api.config.limits.max_object_bytes + MESSAGE_OVERHEAD_BYTES;
-    let resources = ResourcesServer::new(resources::Service::new(api.clone()))
+pub(crate) fn services(handler: &Arc<Handler>, others: GrpcServices) -> GrpcServices {
+    let limit = handler.limits.max_object_bytes + MESSAGE_OVERHEAD_BYTES;
+    let resources = ResourcesServer::new(resources::Service::new(handler.clone()))
         .max_decoding_message_size(limit)
         .max_encoding_message_size(usize::MAX);
-    let others = api.config.extra_grpc.clone();
-    let services = others.with(resources).with(health::server(api.clone()));
-    let services = services.with(members::server(api.clone()));
+    let Registry { store, closing, .. } = &*handler.registry;
+    let services = others.with(resources).with(health::server(store.clone()));
+    let services = services.with(members::server(store.replica().clone(), closing.clone()));
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(trireme_proto::FILE_DESCRIPTOR_SET)

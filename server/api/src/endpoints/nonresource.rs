@@ -1,7 +1,5 @@
 //! Paths beside resources: health, version, discovery, OpenAPI, metrics.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use serde_json::{Value, json};
@@ -10,10 +8,10 @@ use trireme_model::kinds::Kinds;
 use trireme_model::status::Status;
 use trireme_model::{discovery, openapi};
 
-use crate::aggregation::documents as others;
-use crate::api::Api;
-use crate::respond::{self, Body, Encoding, media_ranges};
-use crate::route::{self, Route};
+use super::Handler;
+use crate::aggregation::discovery as others;
+use crate::request::respond::{self, Body, Encoding, media_ranges};
+use crate::request::route::{self, Route};
 
 /// The level of Kubernetes' API that this server speaks.
 const MAJOR: &str = "1";
@@ -26,7 +24,7 @@ const OPENAPI_PROTOBUF_ASKED: &str = "application/com.github.proto-openapi.spec.
 const OPENAPI_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
 pub(crate) async fn answer(
-    api: &Arc<Api>,
+    handler: &Handler,
     kinds: &Kinds,
     route: Route,
     request: &Request<Bytes>,
@@ -35,37 +33,43 @@ pub(crate) async fn answer(
     let missing = || route::missing(kinds, request.uri().path());
     match route {
         Route::Health { ready } => {
-            let store = if ready { api.ready().await } else { Ok(()) };
+            let store = if ready {
+                handler.registry.store.ready().await
+            } else {
+                Ok(())
+            };
             Ok(health(request, store))
         }
         Route::Version => json(version()),
         Route::Metrics => {
-            let mut text = api.metrics.render(api.store.replica()) + &api.turns.render();
-            text.extend(api.audit().map(|audit| audit.metrics()));
+            let mut text =
+                handler.metrics.render(handler.registry.store.replica()) + &handler.turns.render();
+            text.extend(handler.auditor.audit().map(|audit| audit.metrics()));
             Ok(respond::bytes(
                 StatusCode::OK,
                 "text/plain; version=0.0.4",
                 text,
             ))
         }
-        Route::TokenDiscovery => json(api.token_key.discovery()),
+        Route::TokenDiscovery => json(handler.authenticator.token_key.discovery()),
         Route::TokenKeys => Ok(respond::bytes(
             StatusCode::OK,
             "application/jwk-set+json",
-            api.token_key.key_set().to_string(),
+            handler.authenticator.token_key.key_set().to_string(),
         )),
-        Route::Index => json(json!({ "paths": paths(kinds, others::paths(api)) })),
+        Route::Index => {
+            json(json!({ "paths": paths(kinds, others::paths(&handler.registry.aggregation)) }))
+        }
         Route::CoreVersions if wants_aggregated(request) => {
             let core = discovery::aggregated_core(kinds).to_string();
             Ok(respond::bytes(StatusCode::OK, AGGREGATED, core))
         }
         Route::CoreVersions => {
-            let mut addresses = api.config.server_addresses.iter();
-            let address = addresses.next().map(ToString::to_string);
+            let address = handler.server_address.map(|address| address.to_string());
             json(discovery::api_versions(&address.unwrap_or_default()))
         }
         Route::Groups => {
-            let others = others::parts(api).await;
+            let others = others::parts(&handler.registry.aggregation).await;
             if !wants_aggregated(request) {
                 let mut groups = discovery::api_group_list(kinds);
                 documents::add_groups(&mut groups, &others);
@@ -86,16 +90,24 @@ pub(crate) async fn answer(
         }
         Route::Group(group) => {
             let own = discovery::api_group(kinds, &group);
-            let whole = documents::group(own, &group, &others::parts(api).await);
+            let whole = documents::group(
+                own,
+                &group,
+                &others::parts(&handler.registry.aggregation).await,
+            );
             json(whole.ok_or_else(missing)?)
         }
         Route::Resources { group, version } => {
             json(discovery::resources(kinds, &group, &version).ok_or_else(missing)?)
         }
-        Route::OpenApiV2 => Ok(openapi_v2(kinds, &others::v2(api).await, request)),
+        Route::OpenApiV2 => Ok(openapi_v2(
+            kinds,
+            &others::v2(&handler.registry.aggregation).await,
+            request,
+        )),
         Route::OpenApiV3Index => {
             let mut index = openapi::v3_index(kinds);
-            others::add_v3(api, &mut index).await;
+            others::add_v3(&handler.registry.aggregation, &mut index).await;
             json(index)
         }
         Route::OpenApiV3(path) => {

@@ -13,23 +13,25 @@ use trireme_model::schema::{self, FieldValidation};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use crate::api::Api;
-use crate::authorize::review;
-use crate::identity::Identity;
-use crate::params::{Params, WriteOptions};
-use crate::respond::{self, Accepted, Body, Encoding, negotiate, negotiate_whole};
-use crate::route::{self, Asked, Route, Target};
-use crate::verb::create::CreateRequest;
-use crate::verb::delete::DeleteOptions;
-use crate::verb::list::{ListRequest, parse_match};
-use crate::verb::patch::{ApplyRequest, PatchRequest, PatchType};
-use crate::verb::update::UpdateRequest;
-use crate::verb::watch::WatchRequest;
-use crate::verb::{self, Caller, Outcome, Selection};
-use crate::{
-    aggregation, audit, authenticate, body, document_page, failure, pretty, proxy, shape,
-    stream_proxy, subresource, turns, watch_body,
-};
+use super::Handler;
+use crate::aggregation;
+use crate::auth::authenticate;
+use crate::endpoints::{nonresource, proxy, stream_proxy, transform, watch_body};
+use crate::filters::flowcontrol::Turns;
+use crate::filters::{audit, flowcontrol};
+use crate::registry::verb::create::CreateRequest;
+use crate::registry::verb::list::{ListRequest, parse_match};
+use crate::registry::verb::patch::{ApplyRequest, PatchRequest, PatchType};
+use crate::registry::verb::update::UpdateRequest;
+use crate::registry::verb::watch::WatchRequest;
+use crate::registry::verb::{self, Caller, Outcome, Selection};
+use crate::registry::{auth_review, subresource};
+use crate::request::delete_options::DeleteOptions;
+use crate::request::identity::Identity;
+use crate::request::params::{Params, WriteOptions};
+use crate::request::respond::{self, Accepted, Body, Encoding, negotiate, negotiate_whole};
+use crate::request::route::{self, Asked, Route, Target};
+use crate::request::{body, clock, errors, pretty};
 
 const PATCH_TYPES: &[&str] = &[
     "application/json-patch+json",
@@ -51,21 +53,19 @@ impl Label {
     /// Waits until a request of so many seats may begin.
     async fn turn(
         &mut self,
+        turns: &Turns,
         caller: &Caller<'_>,
         asked: &Asked<'_>,
         width: u64,
-    ) -> Result<turns::Turn, Status> {
-        let arrival = caller
-            .api
-            .turns
-            .arrive(caller.identity, asked.verb, asked.flow(), width);
+    ) -> Result<flowcontrol::Turn, Status> {
+        let arrival = turns.arrive(caller.identity, asked.verb, asked.flow(), width);
         self.mark = Some(arrival.mark.clone());
         arrival.turn().await
     }
 }
 
 pub(crate) async fn answer(
-    api: &Arc<Api>,
+    handler: &Handler,
     certificate: Option<Identity>,
     mut request: Request<Bytes>,
 ) -> Response<Body> {
@@ -78,12 +78,12 @@ pub(crate) async fn answer(
         entry: None,
     };
     // Watches and streams answer their head within it too; what follows has its own end.
-    let limit = api.config.limits.request_timeout;
+    let limit = handler.limits.request_timeout;
     let in_lines = pretty::is_wanted(&request);
     let (result, notes) = {
         let dispatched = pin!(tokio::time::timeout(
             limit,
-            dispatch(api, certificate, request, &mut label)
+            dispatch(handler, certificate, request, &mut label)
         ));
         audit::noting(dispatched).await
     };
@@ -98,14 +98,14 @@ pub(crate) async fn answer(
             0,
         )),
     };
-    api.metrics.record(
+    handler.metrics.record(
         label.verb,
         &label.resource,
         response.status().as_u16(),
         started.elapsed(),
     );
     if let Some(mark) = &label.mark {
-        turns::tell(response.headers_mut(), mark);
+        flowcontrol::tell(response.headers_mut(), mark);
     }
     if let Some(mut entry) = label.entry.take() {
         entry.annotate(notes);
@@ -119,35 +119,41 @@ pub(crate) async fn answer(
 }
 
 async fn dispatch(
-    api: &Arc<Api>,
+    handler: &Handler,
     certificate: Option<Identity>,
     request: Request<Bytes>,
     label: &mut Label,
 ) -> Result<Response<Body>, Status> {
     let (path, headers) = (request.uri().path(), request.headers());
-    let asker = audit::asker(api, &certificate, path, headers).await;
-    let identity = authenticate::identify(api, certificate, path, headers).await;
-    let identity =
-        identity.inspect_err(|_| label.entry = audit::refused(api, asker.as_ref(), &request))?;
-    if identity.is_anonymous() && !api.issuers.hear_anonymous(request.uri().path()) {
-        label.entry = audit::refused(api, asker.as_ref(), &request);
+    let asker = audit::asker(&handler.auditor, &certificate, path, headers).await;
+    let identity = authenticate::identify(&handler.authenticator, certificate, path, headers).await;
+    let identity = identity.inspect_err(|_| {
+        label.entry = audit::refused(&handler.auditor, asker.as_ref(), &request)
+    })?;
+    if identity.is_anonymous()
+        && !handler
+            .authenticator
+            .issuers
+            .hear_anonymous(request.uri().path())
+    {
+        label.entry = audit::refused(&handler.auditor, asker.as_ref(), &request);
         return Err(Status::unauthorized());
     }
-    let limit = api.config.limits.max_object_bytes;
+    let limit = handler.limits.max_object_bytes;
     if request.body().len() > limit {
-        return Err(failure::too_large(limit));
+        return Err(errors::too_large(limit));
     }
     let caller = Caller {
-        api,
+        registry: &handler.registry,
         identity: &identity,
     };
     let path = request.uri().path().to_owned();
-    if api.audit().is_some() {
+    if handler.auditor.audit().is_some() {
         // The audit log records the body of a denied request too.
         body::offload_if_expensive(request.body()).await;
     }
-    label.entry = audit::begin(api, asker.as_ref(), &identity, &request);
-    if let Some(remote) = api.aggregation.behind(&path) {
+    label.entry = audit::begin(&handler.auditor, asker.as_ref(), &identity, &request);
+    if let Some(remote) = handler.registry.aggregation.behind(&path) {
         label.verb = "connect";
         label.resource = remote.name.clone();
         let segments = route::segments(&path)?;
@@ -158,13 +164,22 @@ async fn dispatch(
         // Until the answer begins.
         let _turn = match asked.connects() {
             true => None,
-            false => Some(label.turn(&caller, &asked, 1).await?),
+            false => Some(label.turn(&handler.turns, &caller, &asked, 1).await?),
         };
         // The other server may ask the same rules again.
-        api.authorizer.check(&identity, &asked.attributes())?;
-        return Box::pin(aggregation::pass_on(&caller, &remote, request)).await;
+        handler
+            .registry
+            .authorizer
+            .check(&identity, &asked.attributes())?;
+        return Box::pin(aggregation::pass_on(
+            &handler.registry.aggregation,
+            &identity,
+            &remote,
+            request,
+        ))
+        .await;
     }
-    let mut kinds = api.kinds();
+    let mut kinds = handler.registry.definitions.kinds();
     let route = match route::parse(&kinds, &path) {
         // Without an identity even what there is stays unsaid.
         Err(_) if identity.is_anonymous() => return Err(Status::unauthorized()),
@@ -176,8 +191,8 @@ async fn dispatch(
             let Some((group, plural)) = route::unknown(&path) else {
                 return Err(missing(&kinds, refused));
             };
-            api.definitions.find(group, plural).await?;
-            kinds = api.kinds();
+            handler.registry.definitions.find(group, plural).await?;
+            kinds = handler.registry.definitions.kinds();
             route::parse(&kinds, &path).map_err(|refused| missing(&kinds, refused))?
         }
         Ok(route) => route,
@@ -185,8 +200,10 @@ async fn dispatch(
 
     let Route::Resource { target, watch } = route else {
         label.verb = "get";
-        let _turn = label.turn(&caller, &Asked::page(&request), 1).await?;
-        return page(&caller, &kinds, route, &request).await;
+        let _turn = label
+            .turn(&handler.turns, &caller, &Asked::page(&request), 1)
+            .await?;
+        return page(handler, &identity, &kinds, route, &request).await;
     };
     if identity.is_anonymous() {
         // What a role lets everybody read, such as how to find the cluster. Nothing else is even looked at.
@@ -200,6 +217,7 @@ async fn dispatch(
         part => format!("{}/{part}", target.kind.plural()),
     };
     let exchange = Exchange {
+        turns: &handler.turns,
         caller,
         params: Params::parse(request.uri().query()),
         target,
@@ -216,7 +234,8 @@ async fn dispatch(
 
 /// Paths that are no resources.
 async fn page(
-    caller: &Caller<'_>,
+    handler: &Handler,
+    identity: &Identity,
     kinds: &Kinds,
     route: Route,
     request: &Request<Bytes>,
@@ -224,12 +243,12 @@ async fn page(
     let open = matches!(route, Route::Health { .. } | Route::Version);
     if !open {
         let attributes = Asked::page(request).attributes();
-        caller.api.authorizer.check(caller.identity, &attributes)?;
+        handler.registry.authorizer.check(identity, &attributes)?;
     }
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return Err(Status::method_not_allowed_here());
     }
-    document_page::answer(caller.api, kinds, route, request).await
+    nonresource::answer(handler, kinds, route, request).await
 }
 
 /// Kubernetes answers the deletion of these with the object, and generated clients read nothing else.
@@ -252,6 +271,7 @@ fn is_shown_deleted(kind: &kinds::Kind) -> bool {
 
 /// One request for a resource.
 struct Exchange<'a> {
+    turns: &'a Turns,
     caller: Caller<'a>,
     params: Params,
     target: Target,
@@ -286,7 +306,9 @@ impl Exchange<'_> {
         label.verb = verb;
         let asked = Asked::of(verb, &self.target);
         // Of a watch: until it has begun.
-        let _turn = label.turn(&self.caller, &asked, self.width(verb)).await?;
+        let _turn = label
+            .turn(self.turns, &self.caller, &asked, self.width(verb))
+            .await?;
         // Boxed, or every request would be as large as the largest of them.
         match verb {
             "watch" => self.watch().boxed(),
@@ -330,7 +352,7 @@ impl Exchange<'_> {
         let Target {
             kind, namespace, ..
         } = &self.target;
-        let widths = &self.caller.api.turns.widths;
+        let widths = &self.turns.widths;
         widths.of(kind, namespace.as_deref(), limit)
     }
 
@@ -374,16 +396,16 @@ impl Exchange<'_> {
         code: StatusCode,
         outcome: Outcome,
     ) -> Result<Response<Body>, Status> {
-        let json = shape::object(
+        let json = transform::object(
             accepted.shape,
             &self.target.kind,
             &outcome.document,
             self.params.text("includeObject"),
-            self.caller.api.now(),
+            clock::now(),
         )?;
-        let mut json = shape::in_version(accepted, json);
+        let mut json = transform::in_version(accepted, json);
         if self.method == Method::GET {
-            respond::order::kind_first(&mut json);
+            respond::field_order::kind_first(&mut json);
         }
         let mut response = respond::document(accepted.encoding, code, json);
         respond::warn(&mut response, &outcome.warnings);
@@ -431,8 +453,8 @@ impl Exchange<'_> {
         };
         let listing = verb::list::list(&self.caller, &request).await?;
         let include = self.params.text("includeObject");
-        let json = shape::list(accepted.shape, &listing, include, self.caller.api.now())?;
-        let json = shape::in_version(accepted, json);
+        let json = transform::list(accepted.shape, &listing, include, clock::now())?;
+        let json = transform::in_version(accepted, json);
         Ok(respond::document(accepted.encoding, StatusCode::OK, json))
     }
 
@@ -461,7 +483,7 @@ impl Exchange<'_> {
         };
         let watching = verb::watch::watch(&self.caller, request).await?;
         let include = self.params.text("includeObject").to_owned();
-        watch_body::respond(self.caller.api.clone(), watching, accepted, include)
+        watch_body::respond(watching, accepted, include)
     }
 
     async fn create(self) -> Result<Response<Body>, Status> {
@@ -482,7 +504,7 @@ impl Exchange<'_> {
             schema::check_parsed(&self.target.kind, &mut copy, duplicates, options.validation)?;
         }
         if self.target.kind.is_virtual() && !binds {
-            let answer = review::answer(&self.caller, &self.target, decoded.object).await?;
+            let answer = auth_review::answer(&self.caller, &self.target, decoded.object).await?;
             return Ok(respond::value(
                 accepted.encoding,
                 StatusCode::CREATED,
@@ -667,8 +689,8 @@ impl Exchange<'_> {
         )
         .await?;
         let include = self.params.text("includeObject");
-        let json = shape::list(accepted.shape, &listing, include, self.caller.api.now())?;
-        let json = shape::in_version(accepted, json);
+        let json = transform::list(accepted.shape, &listing, include, clock::now())?;
+        let json = transform::in_version(accepted, json);
         Ok(respond::document(accepted.encoding, StatusCode::OK, json))
     }
 }

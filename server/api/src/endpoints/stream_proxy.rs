@@ -11,13 +11,13 @@ use trireme_model::kinds::POD;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use crate::params::Params;
-use crate::reach::{self, Agent};
-use crate::respond::{self, Body};
-use crate::route::Target;
-use crate::store::Freshness;
-use crate::subresource;
-use crate::verb::Caller;
+use crate::egress::node_client::{self, Agent};
+use crate::registry::subresource;
+use crate::registry::verb::Caller;
+use crate::request::params::Params;
+use crate::request::respond::{self, Body};
+use crate::request::route::Target;
+use crate::storage::store::Freshness;
 
 pub(crate) fn is_stream(target: &Target) -> bool {
     target.kind == *POD && matches!(target.part(), "log" | "exec" | "attach" | "portforward")
@@ -45,9 +45,9 @@ pub(crate) async fn connect(
     if part != "log" && !request.headers().contains_key(header::UPGRADE) {
         return Err(Status::bad_request("Upgrade request required"));
     }
-    let api = caller.api;
-    api.store.fresh(Freshness::Linearizable).await?;
-    let pod = api
+    let registry = caller.registry;
+    registry.store.fresh(Freshness::Linearizable).await?;
+    let pod = registry
         .store
         .read_value(&target.key())?
         .ok_or_else(|| Status::not_found(POD, &target.name))?;
@@ -63,7 +63,7 @@ pub(crate) async fn connect(
         )));
     }
     let path = node_path(target, params, &pod)?;
-    let mut agent = Agent::of(api, node_name).await?;
+    let mut agent = Agent::of(&registry.egress, node_name).await?;
 
     let (parts, _) = request.into_parts();
     let mut onward = Request::new(Full::default());
@@ -72,22 +72,22 @@ pub(crate) async fn connect(
         .parse()
         .map_err(|_| Status::bad_request("the request cannot be sent to the node"))?;
     for (name, value) in &parts.headers {
-        if !reach::is_private(name) {
+        if !node_client::is_private(name) {
             onward.headers_mut().append(name, value.clone());
         }
     }
     let answer = agent.ask(onward).await?;
     if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
         let client = parts.extensions.get::<OnUpgrade>().cloned();
-        let mut response = reach::switch(client, answer)?;
+        let mut response = node_client::switch(client, answer)?;
         respond::warn(&mut response, &warnings);
         return Ok(response);
     }
     if !answer.status().is_success() {
-        return Err(reach::refusal(answer).await);
+        return Err(node_client::refusal(answer).await);
     }
     let (parts, body) = answer.into_parts();
-    let mut response = Response::new(reach::pass_on(body, agent));
+    let mut response = Response::new(node_client::pass_on(body, agent));
     *response.status_mut() = parts.status;
     if let Some(content_type) = parts.headers.get(header::CONTENT_TYPE) {
         response

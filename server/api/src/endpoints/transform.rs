@@ -8,9 +8,9 @@ use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 use trireme_model::table::{IncludeObject, Table, write_partial};
 
-use crate::document::Document;
-use crate::respond::{Accepted, Shape};
-use crate::verb::list::Listing;
+use crate::registry::verb::list::Listing;
+use crate::request::respond::{Accepted, Shape};
+use crate::storage::document::Document;
 
 /// Kubernetes ignores an `includeObject` that it does not know.
 pub(crate) fn include(text: &str) -> IncludeObject {
@@ -135,7 +135,7 @@ mod tests {
     use trireme_model::kinds::POD;
 
     use super::*;
-    use crate::store::Stored;
+    use crate::storage::store::Stored;
 
     fn stored(text: &str) -> Document {
         let object = json!({

@@ -1,7 +1,5 @@
 //! A watch as the lines of an HTTP response, or as its messages in protobuf.
 
-use std::sync::Arc;
-
 use bytes::{Bytes, BytesMut};
 use http::{HeaderValue, Response, header};
 use http_body::Frame;
@@ -11,17 +9,16 @@ use trireme_model::protobuf;
 use trireme_model::status::Status;
 use trireme_model::table::write;
 
-use crate::api::Api;
-use crate::document::Document;
-use crate::respond::{Accepted, Body, BodyError, Encoding, Shape};
-use crate::shape;
-use crate::verb::watch::{EventType, Item, Watching, frame, line, partial_frame};
+use crate::endpoints::transform;
+use crate::registry::verb::watch::{EventType, Item, Watching, frame, line, partial_frame};
+use crate::request::clock;
+use crate::request::respond::{Accepted, Body, BodyError, Encoding, Shape};
+use crate::storage::document::Document;
 
 /// The bookmark behind the last initial event carries it.
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
 struct Lines {
-    api: Arc<Api>,
     watching: Watching,
     shape: Shape,
     include: String,
@@ -31,7 +28,6 @@ struct Lines {
 }
 
 pub(crate) fn respond(
-    api: Arc<Api>,
     watching: Watching,
     Accepted {
         encoding,
@@ -41,7 +37,6 @@ pub(crate) fn respond(
     include: String,
 ) -> Result<Response<Body>, Status> {
     let lines = Lines {
-        api,
         watching,
         shape,
         include,
@@ -82,7 +77,7 @@ fn called_beta(lines: &[u8]) -> Result<Bytes, BodyError> {
     let mut out = Vec::new();
     for event in serde_json::Deserializer::from_slice(lines).into_iter::<Value>() {
         let mut event = event?;
-        shape::call_beta(&mut event["object"]);
+        transform::call_beta(&mut event["object"]);
         serde_json::to_writer(&mut out, &event)?;
         out.push(b'\n');
     }
@@ -144,9 +139,9 @@ impl Lines {
 
     /// A table with the object's row.
     fn row(&mut self, event_type: &str, document: &Document) -> Result<Bytes, Status> {
-        let (kind, include) = (&self.watching.kind, shape::include(&self.include));
+        let (kind, include) = (&self.watching.kind, transform::include(&self.include));
         let names_columns = !std::mem::replace(&mut self.columns_sent, true);
-        let table = shape::table_of(kind, document, include, self.api.now(), names_columns)?;
+        let table = transform::table_of(kind, document, include, clock::now(), names_columns)?;
         Ok(line(event_type, |out| out.extend_from_slice(&table)))
     }
 

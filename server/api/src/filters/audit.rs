@@ -3,21 +3,24 @@
 //! The [policy](trireme_model::audit) says what is noted. An [`Entry`] goes with a request from when it is known to the end of its
 //! answer. Nothing here waits: lines go to an [`AuditLog`], which loses what it cannot take.
 
+mod annotations;
 mod entry;
 mod grpc;
-mod notes;
 mod rest;
 
+pub(crate) use annotations::{note, noting};
 pub(crate) use entry::{Ending, Entry, Origin};
 pub(crate) use grpc::Shown;
-pub(crate) use notes::{note, noting};
 pub(crate) use rest::{Asker, HEADER, Peer, asker, begin, call, code, name, refused};
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 use trireme_metrics::{Encoder, Labels, MetricType};
 use trireme_model::audit::Policy;
+
+use crate::auth::authenticate::Authenticator;
+use crate::auth::authorize::Authorizer;
 
 /// Where lines go.
 pub trait AuditLog: Send + Sync + 'static {
@@ -79,5 +82,34 @@ impl Audit {
             )
             .sample(&Labels::new().with("plugin", "log"), lost);
         out
+    }
+}
+
+/// Creates the audit events of requests, once audit logging is enabled.
+pub(crate) struct Auditor {
+    audit: OnceLock<Arc<Audit>>,
+    /// Identifies the original user of an impersonated request.
+    authenticator: Arc<Authenticator>,
+    /// Provides the decision and reason annotations.
+    authorizer: Arc<Authorizer>,
+}
+
+impl Auditor {
+    pub fn new(authenticator: Arc<Authenticator>, authorizer: Arc<Authorizer>) -> Auditor {
+        Auditor {
+            audit: OnceLock::new(),
+            authenticator,
+            authorizer,
+        }
+    }
+
+    /// Enables audit logging. Only the first call has an effect.
+    pub fn enable(&self, audit: Arc<Audit>) {
+        self.audit.set(audit).ok();
+    }
+
+    /// Returns the audit policy and log, or `None` if audit logging is disabled.
+    pub fn audit(&self) -> Option<&Arc<Audit>> {
+        self.audit.get()
     }
 }

@@ -1,9 +1,9 @@
 //! Whose request is next: priority and fairness, as the FlowSchemas and PriorityLevelConfigurations say that this server's
 //! replica has. The crate `trireme-flowcontrol` decides, here requests wait.
 
-mod objects;
-mod report;
-mod widths;
+mod configuration;
+mod metrics;
+mod work_estimator;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
@@ -18,10 +18,10 @@ use trireme_model::status::Status;
 use trireme_state::{Event, Revision};
 
 use crate::config::Limits;
-use crate::identity::Identity;
+use crate::request::identity::Identity;
 
-use crate::store::{Follower, Store, follow};
-use widths::Widths;
+use crate::storage::store::{Follower, Store, follow};
+pub(crate) use work_estimator::Widths;
 
 /// Both kinds are kept under it.
 const PREFIX: &str = "/registry/flowcontrol.apiserver.k8s.io/";
@@ -32,7 +32,7 @@ const LEVEL_HEADER: &str = "x-kubernetes-pf-prioritylevel-uid";
 
 pub(crate) struct Turns {
     hall: Arc<Hall>,
-    pub widths: Widths,
+    pub widths: Arc<Widths>,
     patience: Duration,
     _follower: AbortOnDropHandle<()>,
 }
@@ -72,7 +72,7 @@ impl Hall {
             }),
         };
         // Until the store has been read.
-        hall.configure(objects::configuration(&[]));
+        hall.configure(configuration::configuration(&[]));
         hall
     }
 
@@ -191,7 +191,7 @@ impl Turns {
         Turns {
             _follower: follow(store, PREFIX.to_owned(), hall.clone()),
             hall,
-            widths: Widths::default(),
+            widths: Arc::default(),
             patience: limits.request_timeout / PATIENCE_PART,
         }
     }
@@ -233,7 +233,7 @@ impl Turns {
 
     /// What there is to tell, in Prometheus' text form.
     pub fn render(&self) -> String {
-        report::render(&self.hall.state().fairness)
+        metrics::render(&self.hall.state().fairness)
     }
 }
 
@@ -256,7 +256,7 @@ impl Follower for Arc<Hall> {
 
     fn read(&mut self, store: &Store) -> Result<Revision, String> {
         let (kvs, revision) = store.read_prefix(PREFIX).map_err(|status| status.message)?;
-        self.configure(objects::configuration(&kvs));
+        self.configure(configuration::configuration(&kvs));
         Ok(revision)
     }
 

@@ -5,13 +5,14 @@ use trireme_model::kinds::{self, Kind};
 use trireme_model::status::{FieldError, Status};
 use trireme_model::{meta, schema, validate};
 
-use super::Attributes;
-use crate::authenticate;
-use crate::identity::Identity;
-use crate::route::Target;
-use crate::store::Freshness;
-use crate::verb::Caller;
-use crate::verb::create::{check_type, place};
+use crate::auth::authenticate;
+use crate::registry::verb::Caller;
+use crate::registry::verb::create::{check_type, place};
+use crate::request::attributes::Attributes;
+use crate::request::clock;
+use crate::request::identity::{Identity, user_info};
+use crate::request::route::Target;
+use crate::storage::store::Freshness;
 
 pub(crate) async fn answer(
     caller: &Caller<'_>,
@@ -29,7 +30,7 @@ pub(crate) async fn answer(
         "metadata": { "creationTimestamp": null },
     });
     if *kind == *kinds::SELF_SUBJECT_REVIEW {
-        answer["metadata"]["creationTimestamp"] = meta::timestamp(caller.api.now()).into();
+        answer["metadata"]["creationTimestamp"] = meta::timestamp(clock::now()).into();
         answer["status"] = json!({ "userInfo": user_info(caller.identity) });
     } else if *kind == *kinds::SELF_SUBJECT_ACCESS_REVIEW {
         judge(kind, &review)?;
@@ -78,7 +79,7 @@ fn judge(kind: &Kind, review: &Value) -> Result<(), Status> {
 
 /// Whose token it is, if it is good for this server or for one of the audiences that are asked about.
 async fn token(caller: &Caller<'_>, spec: &Value) -> Result<Value, Status> {
-    let api = caller.api;
+    let registry = caller.registry;
     let asked: Vec<&str> = spec["audiences"]
         .as_array()
         .into_iter()
@@ -86,15 +87,19 @@ async fn token(caller: &Caller<'_>, spec: &Value) -> Result<Value, Status> {
         .filter_map(Value::as_str)
         .collect();
     let accepted = match asked.is_empty() {
-        true => vec![api.token_key.issuer()],
+        true => vec![registry.authenticator.token_key.issuer()],
         false => asked,
     };
     let token = spec["token"].as_str().unwrap_or_default();
-    let Some(claims) = api.token_key.verify(token, &accepted, api.now()) else {
+    let Some(claims) = registry
+        .authenticator
+        .token_key
+        .verify(token, &accepted, clock::now())
+    else {
         // Others' tokens are for this server alone.
-        let own = api.token_key.issuer();
+        let own = registry.authenticator.token_key.issuer();
         let holder = match accepted.contains(&own) {
-            true => authenticate::guest(api, token).await?,
+            true => authenticate::guest(&registry.authenticator, token).await?,
             false => None,
         };
         return Ok(match holder {
@@ -106,8 +111,8 @@ async fn token(caller: &Caller<'_>, spec: &Value) -> Result<Value, Status> {
             None => json!({ "user": {}, "error": "invalid bearer token" }),
         });
     };
-    api.store.fresh(Freshness::Linearizable).await?;
-    Ok(match claims.identity(&api.store) {
+    registry.store.fresh(Freshness::Linearizable).await?;
+    Ok(match claims.identity(&registry.store) {
         Some(identity) => json!({
             "authenticated": true,
             "user": user_info(&identity),
@@ -115,18 +120,6 @@ async fn token(caller: &Caller<'_>, spec: &Value) -> Result<Value, Status> {
         }),
         None => json!({ "user": {}, "error": "the token's account or pod is gone" }),
     })
-}
-
-/// Who somebody is, as Kubernetes writes it.
-pub(crate) fn user_info(identity: &Identity) -> Value {
-    let mut info = json!({ "username": identity.user, "groups": identity.groups });
-    if !identity.uid.is_empty() {
-        info["uid"] = identity.uid.as_str().into();
-    }
-    if !identity.extra.is_empty() {
-        info["extra"] = json!(identity.extra);
-    }
-    info
 }
 
 fn subject(spec: &Value) -> Identity {
@@ -188,7 +181,7 @@ fn decide(
                 field_selector: None,
                 label_selector: None,
             };
-            caller.api.authorizer.decide(identity, &attributes)
+            caller.registry.authorizer.decide(identity, &attributes)
         }
         (None, Some(asked)) => {
             let (verb, path) = (text(asked, "verb"), text(asked, "path"));
@@ -197,7 +190,7 @@ fn decide(
                 path: Some(&path),
                 ..Attributes::default()
             };
-            caller.api.authorizer.decide(identity, &attributes)
+            caller.registry.authorizer.decide(identity, &attributes)
         }
         _ => {
             let error = FieldError::invalid(
@@ -223,7 +216,7 @@ fn rules(caller: &Caller<'_>, namespace: &str) -> Value {
         path_rules.push(json!({ "verbs": ["*"], "nonResourceURLs": ["*"] }));
     }
     for rule in caller
-        .api
+        .registry
         .authorizer
         .policy()
         .rules_of(caller.identity, Some(namespace))

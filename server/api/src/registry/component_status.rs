@@ -7,12 +7,11 @@ use trireme_model::kinds::{COMPONENT_STATUS, ENDPOINT_SLICE, Kind};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use crate::api::Api;
-use crate::document::Document;
-use crate::route::Target;
-use crate::store::Freshness;
-use crate::verb::Selection;
-use crate::verb::list::Listing;
+use crate::registry::verb::Selection;
+use crate::registry::verb::list::Listing;
+use crate::request::route::Target;
+use crate::storage::document::Document;
+use crate::storage::store::{Freshness, Store};
 
 /// The namespace and the name of the Service of the API itself.
 const API_NAMESPACE: &str = "default";
@@ -21,13 +20,13 @@ const API_SERVICE: &str = "kubernetes";
 const LEADERS_PARTS: [&str; 2] = ["controller-manager", "scheduler"];
 
 pub(crate) async fn list(
-    api: &Api,
+    store: &Store,
     target: &Target,
     selection: &Selection,
 ) -> Result<Listing, Status> {
-    api.store.fresh(Freshness::Linearizable).await?;
-    let revision = api.store.revision();
-    let mut items = components(api)?;
+    store.fresh(Freshness::Linearizable).await?;
+    let revision = store.revision();
+    let mut items = components(store)?;
     items.retain(|item| selection.matches(&target.kind, item));
     Ok(Listing {
         kind: target.kind.clone(),
@@ -38,9 +37,9 @@ pub(crate) async fn list(
     })
 }
 
-pub(crate) async fn get(api: &Api, target: &Target) -> Result<Document, Status> {
-    api.store.fresh(Freshness::Linearizable).await?;
-    let mut all = components(api)?.into_iter();
+pub(crate) async fn get(store: &Store, target: &Target) -> Result<Document, Status> {
+    store.fresh(Freshness::Linearizable).await?;
+    let mut all = components(store)?.into_iter();
     let found = all.find(|item| meta::name(item) == target.name);
     found
         .map(Document::Value)
@@ -52,7 +51,7 @@ fn object(kind: &Kind, name: &str) -> Value {
 }
 
 /// The scheduler and the controllers, which work where there is a leader, and each server by its name.
-fn components(api: &Api) -> Result<Vec<Value>, Status> {
+fn components(store: &Store) -> Result<Vec<Value>, Status> {
     let component = |name: &str, fault: Option<&str>| {
         let mut component = object(COMPONENT_STATUS, name);
         component["conditions"] = match fault {
@@ -61,13 +60,13 @@ fn components(api: &Api) -> Result<Vec<Value>, Status> {
         };
         component
     };
-    let status = api.store.replica().status();
+    let status = store.replica().status();
     let leaderless = status.leader.is_none().then_some("no server leads");
     let parts = LEADERS_PARTS.map(|name| component(name, leaderless));
     let mut components = Vec::from(parts);
     // The leader publishes who answers it.
     let slice = ENDPOINT_SLICE.key(API_NAMESPACE, API_SERVICE);
-    let slice = api.store.read_value(&slice)?.unwrap_or_default();
+    let slice = store.read_value(&slice)?.unwrap_or_default();
     let endpoints = slice["endpoints"].as_array().into_iter().flatten();
     let answering: Vec<&Value> = endpoints
         .map(|endpoint| &endpoint["addresses"][0])

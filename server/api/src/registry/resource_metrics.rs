@@ -15,12 +15,13 @@ use trireme_model::quantity::{Format, Quantity};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use crate::api::Api;
-use crate::document::Document;
-use crate::route::Target;
-use crate::store::{Freshness, Stored};
-use crate::verb::Selection;
-use crate::verb::list::Listing;
+use crate::egress::Egress;
+use crate::registry::verb::Selection;
+use crate::registry::verb::list::Listing;
+use crate::request::clock;
+use crate::request::route::Target;
+use crate::storage::document::Document;
+use crate::storage::store::{Freshness, Store, Stored};
 use node::{Counts, Used, measure};
 
 /// An answer is given again for so long, a node's silence, too: a dashboard that asks every second costs a node no more
@@ -34,8 +35,9 @@ const BASELINE_MAX: Duration = Duration::from_secs(60);
 const CONCURRENT_NODES: usize = 64;
 
 /// What nodes said lately. As large as the cluster, less the nodes that nobody has asked about for a minute.
-#[derive(Default)]
 pub(crate) struct Usage {
+    store: Store,
+    egress: Egress,
     nodes: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<Said>>>>,
 }
 
@@ -49,6 +51,14 @@ struct Said {
 }
 
 impl Usage {
+    pub fn new(store: Store, egress: Egress) -> Usage {
+        Usage {
+            store,
+            egress,
+            nodes: Mutex::default(),
+        }
+    }
+
     fn nodes(&self) -> MutexGuard<'_, BTreeMap<String, Arc<tokio::sync::Mutex<Said>>>> {
         // A panic while holding it leaves the map as it was.
         self.nodes
@@ -68,13 +78,8 @@ impl Usage {
 }
 
 /// What a node and its pods use; `None` where it does not say.
-async fn of_node(api: &Api, node: &str) -> Option<Arc<Used>> {
-    let said = api
-        .usage
-        .nodes()
-        .entry(node.to_owned())
-        .or_default()
-        .clone();
+async fn of_node(usage: &Usage, node: &str) -> Option<Arc<Used>> {
+    let said = usage.nodes().entry(node.to_owned()).or_default().clone();
     // Who asks meanwhile gets the same answer.
     let mut said = said.lock().await;
     if let Some((at, answer)) = &said.answer
@@ -84,7 +89,7 @@ async fn of_node(api: &Api, node: &str) -> Option<Arc<Used>> {
     }
     let before = said.counts.take();
     let before = before.filter(|(at, _)| at.elapsed() < BASELINE_MAX);
-    let measured = measure(api, node, before.map(|(_, counts)| counts));
+    let measured = measure(&usage.egress, node, before.map(|(_, counts)| counts));
     let answer = match tokio::time::timeout(DEADLINE, measured).await {
         Ok(Ok((used, counts))) => {
             said.counts = Some((Instant::now(), counts));
@@ -104,18 +109,18 @@ async fn of_node(api: &Api, node: &str) -> Option<Arc<Used>> {
 }
 
 pub(crate) async fn list(
-    api: &Api,
+    usage: &Usage,
     target: &Target,
     selection: &Selection,
 ) -> Result<Listing, Status> {
-    api.usage.forget_old();
-    api.store.fresh(Freshness::Any).await?;
+    usage.forget_old();
+    usage.store.fresh(Freshness::Any).await?;
     let prefix = source(&target.kind).prefix(target.namespace.as_deref());
-    let (kvs, revision) = api.store.read_prefix(&prefix)?;
+    let (kvs, revision) = usage.store.read_prefix(&prefix)?;
     let mut asked = Vec::new();
     for kv in &kvs {
         let object = Stored::new(kv).value()?;
-        asked.extend(Asked::of(api, &target.kind, &object));
+        asked.extend(Asked::of(&target.kind, &object));
     }
     asked.retain(|asked| selection.matches(&target.kind, &asked.answer));
     Ok(Listing {
@@ -123,16 +128,16 @@ pub(crate) async fn list(
         revision,
         continue_token: String::new(),
         remaining: None,
-        items: answered(api, asked).await?,
+        items: answered(usage, asked).await?,
     })
 }
 
-pub(crate) async fn get(api: &Api, target: &Target) -> Result<Document, Status> {
-    api.store.fresh(Freshness::Any).await?;
+pub(crate) async fn get(usage: &Usage, target: &Target) -> Result<Document, Status> {
+    usage.store.fresh(Freshness::Any).await?;
     let key = source(&target.kind).key(target.namespace(), &target.name);
-    let object = api.store.read_value(&key)?;
-    let asked = object.and_then(|object| Asked::of(api, &target.kind, &object));
-    let mut answers = answered(api, asked.into_iter().collect()).await?;
+    let object = usage.store.read_value(&key)?;
+    let asked = object.and_then(|object| Asked::of(&target.kind, &object));
+    let mut answers = answered(usage, asked.into_iter().collect()).await?;
     let missing = || Status::not_found(&target.kind, &target.name);
     answers.pop().ok_or_else(missing)
 }
@@ -153,10 +158,10 @@ struct Asked {
 
 impl Asked {
     /// `None` for what does not run: its node would not know of it.
-    fn of(api: &Api, kind: &Kind, object: &Value) -> Option<Asked> {
+    fn of(kind: &Kind, object: &Value) -> Option<Asked> {
         let mut metadata = json!({
             "name": meta::name(object),
-            "creationTimestamp": meta::timestamp(api.now()),
+            "creationTimestamp": meta::timestamp(clock::now()),
         });
         if let Some(labels) = object["metadata"].get("labels") {
             metadata["labels"] = labels.clone();
@@ -222,17 +227,17 @@ fn go_duration(duration: SignedDuration) -> String {
 }
 
 /// Asks the nodes that run these, each once.
-async fn answered(api: &Api, asked: Vec<Asked>) -> Result<Vec<Document>, Status> {
+async fn answered(usage: &Usage, asked: Vec<Asked>) -> Result<Vec<Document>, Status> {
     let mut nodes = Vec::new();
     for name in asked.iter().map(|it| &it.node).collect::<BTreeSet<_>>() {
         // One that the leader does not hear either is not waited for.
-        if is_ready(api, name)? {
+        if is_ready(&usage.store, name)? {
             nodes.push(name.clone());
         }
     }
     let said: BTreeMap<String, Arc<Used>> = stream::iter(nodes)
         .map(|node| async move {
-            let used = of_node(api, &node).await;
+            let used = of_node(usage, &node).await;
             used.map(|used| (node, used))
         })
         .buffer_unordered(CONCURRENT_NODES)
@@ -246,8 +251,8 @@ async fn answered(api: &Api, asked: Vec<Asked>) -> Result<Vec<Document>, Status>
     Ok(asked.into_iter().filter_map(answer).collect())
 }
 
-fn is_ready(api: &Api, node: &str) -> Result<bool, Status> {
-    let node = api.store.read_value(&NODE.key("", node))?;
+fn is_ready(store: &Store, node: &str) -> Result<bool, Status> {
+    let node = store.read_value(&NODE.key("", node))?;
     let conditions = node
         .as_ref()
         .and_then(|node| node["status"]["conditions"].as_array());

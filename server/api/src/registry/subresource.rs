@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 use trireme_model::status::Status;
 
 use crate::admission::{Decisions, Halt, Operation, Options, Remarks, Review, Write};
-use crate::document::Document;
-use crate::params::WriteOptions;
-use crate::route::Target;
-use crate::verb::attempts::Attempts;
-use crate::verb::{Caller, Outcome};
+use crate::registry::verb::attempts::Attempts;
+use crate::registry::verb::{Caller, Outcome};
+use crate::request::params::WriteOptions;
+use crate::request::route::Target;
+use crate::storage::document::Document;
 
 /// Takes the body of an act through the stages.
 async fn admit(
@@ -21,7 +21,7 @@ async fn admit(
     options: &WriteOptions,
     body: Value,
 ) -> Result<(Value, Remarks), Status> {
-    let write = Write::new(caller, target, Operation::Create, Options::Write(options));
+    let write = caller.write(target, Operation::Create, Options::Write(options));
     take(&write, body).await
 }
 
@@ -33,14 +33,14 @@ pub(crate) async fn connect(
     options: Value,
 ) -> Result<Vec<String>, Status> {
     let nothing = WriteOptions::default();
-    let write = Write::new(caller, target, Operation::Connect, Options::Write(&nothing));
+    let write = caller.write(target, Operation::Connect, Options::Write(&nothing));
     let (_, remarks) = take(&write, options).await?;
     Ok(remarks.told(target))
 }
 
 /// Nothing but the body itself can make another act of it, so that every decision is made once.
 async fn take(write: &Write<'_>, body: Value) -> Result<(Value, Remarks), Status> {
-    let mut attempts = Attempts::begin(write.caller.api).await?;
+    let mut attempts = Attempts::begin(write.context).await?;
     loop {
         match pass(write, &attempts.decisions, body.clone()) {
             Ok(passed) => return Ok(passed),

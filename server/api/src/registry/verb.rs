@@ -1,11 +1,11 @@
 //! What can be done with objects. Both transports build these requests.
 
 pub(crate) mod attempts;
-pub(crate) mod change;
 pub(crate) mod create;
 pub(crate) mod delete;
 pub(crate) mod delete_collection;
 pub(crate) mod get;
+pub(crate) mod guaranteed_update;
 pub(crate) mod list;
 pub(crate) mod patch;
 pub(crate) mod update;
@@ -18,22 +18,34 @@ use trireme_model::selector::{FieldSelector, LabelSelector};
 use trireme_model::status::Status;
 use trireme_model::{Value, complexity, meta};
 
-use crate::api::Api;
-use crate::authorize::Attributes;
-use crate::document::Document;
-use crate::identity::Identity;
-use crate::route::Target;
-use crate::store::Freshness;
-use crate::{body, offload};
+use super::Registry;
+use crate::admission::{Operation, Options, Write};
+use crate::request::attributes::Attributes;
+use crate::request::identity::Identity;
+use crate::request::route::Target;
+use crate::request::{body, offload};
+use crate::storage::document::Document;
+use crate::storage::store::Freshness;
 
 /// On whose behalf a verb runs.
 #[derive(Clone, Copy)]
 pub(crate) struct Caller<'a> {
-    pub api: &'a Arc<Api>,
+    pub registry: &'a Arc<Registry>,
     pub identity: &'a Identity,
 }
 
-impl Caller<'_> {
+impl<'a> Caller<'a> {
+    /// Describes a write by this caller to admission.
+    pub fn write(
+        &self,
+        target: &'a Target,
+        operation: Operation,
+        options: Options<'a>,
+    ) -> Write<'a> {
+        let context = &self.registry.admission;
+        Write::new(context, self.identity, target, operation, options)
+    }
+
     /// To be called before the body of a write is decoded: only an authorized caller may cause that work, and if it can
     /// be expensive, it does not run on the runtime.
     pub async fn begin_write(
@@ -82,13 +94,13 @@ impl Caller<'_> {
             field_selector: selection.map(|selection| &selection.fields),
             label_selector: selection.map(|selection| &selection.labels),
         };
-        let decided = self.api.authorizer.check(self.identity, &attributes);
+        let decided = self.registry.authorizer.check(self.identity, &attributes);
         if decided.is_ok() || self.identity.node().is_none() {
             return decided;
         }
         // What a node may see follows from its pods, which it may have met on another server first.
-        self.api.store.fresh(Freshness::Linearizable).await?;
-        self.api.authorizer.check(self.identity, &attributes)
+        self.registry.store.fresh(Freshness::Linearizable).await?;
+        self.registry.authorizer.check(self.identity, &attributes)
     }
 }
 

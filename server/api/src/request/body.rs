@@ -6,7 +6,7 @@ use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 use trireme_model::{Value, complexity, protobuf, schema};
 
-use crate::offload;
+use crate::request::offload;
 
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const ACCEPTED: &[&str] = &["application/json", "application/yaml", PROTOBUF];

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use trireme_model::kinds::NAMESPACE;
 use trireme_model::status::Status;
 
-use crate::identity::Identity;
+use crate::request::identity::Identity;
 
 /// Seconds after which a client may try again while the cluster has no leader: elections take
 /// well under a second.

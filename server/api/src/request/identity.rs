@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use serde_json::{Value, json};
+
 /// Members pass every authorization, as in Kubernetes: the way in when RBAC itself is broken.
 pub const MASTERS: &str = "system:masters";
 pub const AUTHENTICATED: &str = "system:authenticated";
@@ -97,4 +99,16 @@ impl Identity {
         identity.uid = uid.to_owned();
         identity
     }
+}
+
+/// Who somebody is, as Kubernetes writes it.
+pub(crate) fn user_info(identity: &Identity) -> Value {
+    let mut info = json!({ "username": identity.user, "groups": identity.groups });
+    if !identity.uid.is_empty() {
+        info["uid"] = identity.uid.as_str().into();
+    }
+    if !identity.extra.is_empty() {
+        info["extra"] = json!(identity.extra);
+    }
+    info
 }

@@ -6,8 +6,8 @@ use http::{Request, Response, header};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 
-use crate::params::Params;
-use crate::respond::{self, Body};
+use crate::request::params::Params;
+use crate::request::respond::{self, Body};
 
 const VIEWERS: [&str; 3] = ["curl", "Wget", "Mozilla/5.0"];
 const INDENT: &[u8] = b"  ";

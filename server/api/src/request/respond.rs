@@ -1,6 +1,6 @@
 //! From results to HTTP responses: what the client accepts, and how it is written.
 
-pub(crate) mod order;
+pub(crate) mod field_order;
 
 use std::convert::Infallible;
 
@@ -217,7 +217,7 @@ pub(crate) fn failure(status: &Status) -> Response<Body> {
     {
         object["metadata"]["continue"] = token;
     }
-    let mut response = document(Encoding::Json, code, order::status(&object));
+    let mut response = document(Encoding::Json, code, field_order::status(&object));
     if let Some(seconds) = status.retry_after_seconds() {
         response
             .headers_mut()

@@ -1,8 +1,8 @@
 //! What a path means.
 
-mod asked;
+mod request_info;
 
-pub(crate) use asked::Asked;
+pub(crate) use request_info::Asked;
 
 use percent_encoding::percent_decode_str;
 use trireme_model::kinds::{Kind, Kinds, Subresource};

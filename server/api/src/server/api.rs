@@ -6,59 +6,45 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use trireme_identity::Guests;
 use trireme_model::Value;
 use trireme_model::kinds::Kinds;
 
-use crate::admission::{Chain, OuterStages, Registered};
+use super::config::ApiConfig;
+use crate::admission::plugins::service::Network;
+use crate::admission::{AdmissionContext, Chain, OuterStages, Registered};
 use crate::aggregation::{self, Aggregation};
-use crate::audit::Audit;
-use crate::authorize::Authorizer;
-use crate::config::ApiConfig;
-use crate::definitions::Definitions;
-use crate::identity::Identity;
-use crate::issuers::Issuers;
+use crate::auth::authenticate::Authenticator;
+use crate::auth::authorize::Authorizer;
+use crate::auth::oidc::mesh_jwks::{Answer, MeshJwksClient};
+use crate::auth::token::TokenKey;
+use crate::config::ConfigError;
+use crate::controllers::availability;
+use crate::controllers::bootstrap::{self, BootstrapConfig};
+use crate::egress::Egress;
+use crate::endpoints::grpc::GrpcServices;
+use crate::endpoints::{Handler, rest};
+use crate::filters::audit::{Audit, Auditor};
+use crate::filters::flowcontrol::Turns;
 use crate::metrics::Metrics;
-use crate::offload::{Executor, Offload};
-use crate::respond::Body;
-use crate::store::Store;
-use crate::token::TokenKey;
-use crate::turns::Turns;
-use crate::usage::Usage;
-use crate::verb::watch::FrameCache;
-
-/// Why an API could not be built.
-#[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    #[error("the service account key is not a PKCS#8 P-256 private key in PEM: {0}")]
-    ServiceAccountKey(String),
-    #[error("service CIDR {cidr:?}: {reason}")]
-    ServiceCidr { cidr: String, reason: String },
-}
+use crate::registry::Registry;
+use crate::registry::resource_metrics::Usage;
+use crate::registry::verb::watch::FrameCache;
+use crate::request::identity::Identity;
+use crate::request::offload::{Executor, Offload};
+use crate::request::respond::Body;
+use crate::storage::crd::Definitions;
+use crate::storage::store::Store;
 
 /// Kubernetes' REST API and its gRPC form over one replica. Shared by every connection.
 pub struct Api {
-    pub(crate) config: ApiConfig,
-    pub(crate) store: Store,
-    /// What is served now. A request takes it once and holds it to its end.
-    kinds: watch::Sender<Arc<Kinds>>,
-    pub(crate) definitions: Definitions,
-    pub(crate) aggregation: Aggregation,
-    pub(crate) authorizer: Authorizer,
-    pub(crate) metrics: Metrics,
-    pub(crate) frames: FrameCache,
-    pub(crate) chain: Chain,
-    /// Webhooks and policies of users, whom the chain asks.
-    pub(crate) registered: Registered,
-    pub(crate) service_network: crate::admission::service::Network,
-    pub(crate) token_key: TokenKey,
-    /// Whom else it believes about who users are.
-    pub(crate) issuers: Issuers,
-    pub(crate) turns: Turns,
-    pub(crate) usage: Usage,
-    audit: OnceLock<Arc<Audit>>,
-    pub(crate) offload: OnceLock<Offload>,
-    /// Set when the server stops: open watches end.
-    pub(crate) closing: CancellationToken,
+    pub(super) handler: Arc<Handler>,
+    pub(super) extra_grpc: GrpcServices,
+    pub(super) open_grpc_methods: Vec<String>,
+    pub(super) guests: Option<Arc<Guests>>,
+    pub(super) offload: OnceLock<Offload>,
+    bootstrap: BootstrapConfig,
+    mesh_jwks: MeshJwksClient,
 }
 
 impl Api {
@@ -69,36 +55,87 @@ impl Api {
 
     /// An API whose writes pass these stages too.
     pub fn with_stages(config: ApiConfig, stages: OuterStages) -> Result<Arc<Api>, ConfigError> {
-        let service_network = crate::admission::service::Network::parse(&config.service_cidr)?;
+        let service_network = Network::parse(&config.service_cidr)?;
         let issuer = format!("https://kubernetes.default.svc.{}", config.cluster_domain);
         let token_key = TokenKey::from_pem(&config.service_account_key_pem, issuer)?;
-        let store = Store::new(config.replica.clone(), config.limits.max_object_bytes);
-        let kinds = watch::Sender::new(Kinds::built_in());
-        Ok(Arc::new(Api {
-            definitions: Definitions::start(store.clone(), kinds.clone()),
-            aggregation: Aggregation::start(store.clone()),
-            authorizer: Authorizer::start(store.clone()),
-            registered: Registered::start(store.clone()),
-            turns: Turns::start(store.clone(), &config.limits),
-            store,
-            kinds,
-            metrics: Metrics::default(),
-            frames: FrameCache::default(),
-            chain: Chain::new(stages),
-            service_network,
-            issuers: Issuers::new(token_key.issuer()),
+        let store = Store::new(config.replica, config.limits.max_object_bytes);
+        let egress = Egress::new(store.clone(), config.node_tls);
+        let metrics = Arc::new(Metrics::default());
+        let definitions = Arc::new(Definitions::start(store.clone()));
+        let aggregation = Aggregation::start(store.clone(), egress.clone());
+        let authorizer = Arc::new(Authorizer::start(store.clone()));
+        let authenticator = Arc::new(Authenticator::new(
+            store.clone(),
+            authorizer.clone(),
             token_key,
-            usage: Usage::default(),
-            audit: OnceLock::new(),
-            offload: OnceLock::new(),
+        ));
+        let admission = AdmissionContext {
+            chain: Chain::new(stages),
+            registered: Registered::start(store.clone()),
+            store: store.clone(),
+            definitions: definitions.clone(),
+            authorizer: authorizer.clone(),
+            egress: egress.clone(),
+            metrics: metrics.clone(),
+            service_network,
+            node_port_range: config.node_port_range,
+            cluster_domain: config.cluster_domain.clone(),
+        };
+        let turns = Turns::start(store.clone(), &config.limits);
+        let registry = Arc::new(Registry {
+            store: store.clone(),
+            definitions,
+            authorizer: authorizer.clone(),
+            authenticator: authenticator.clone(),
+            admission,
+            aggregation,
+            egress: egress.clone(),
+            widths: turns.widths.clone(),
+            frames: FrameCache::default(),
+            usage: Usage::new(store.clone(), egress.clone()),
+            metrics: metrics.clone(),
             closing: CancellationToken::new(),
-            config,
+        });
+        let handler = Arc::new(Handler {
+            registry,
+            auditor: Auditor::new(authenticator.clone(), authorizer),
+            authenticator,
+            turns,
+            metrics,
+            limits: config.limits,
+            server_address: config.server_addresses.first().copied(),
+        });
+        Ok(Arc::new(Api {
+            handler,
+            extra_grpc: config.extra_grpc,
+            open_grpc_methods: config.open_grpc_methods,
+            guests: config.guests,
+            offload: OnceLock::new(),
+            bootstrap: BootstrapConfig {
+                service_network,
+                cluster_domain: config.cluster_domain.clone(),
+                server_addresses: config.server_addresses,
+                mesh_gateways: config.mesh_gateways,
+            },
+            mesh_jwks: MeshJwksClient {
+                store,
+                egress,
+                cluster_domain: config.cluster_domain,
+            },
         }))
+    }
+
+    fn registry(&self) -> &Arc<Registry> {
+        &self.handler.registry
+    }
+
+    pub(super) fn authorizer(&self) -> &Authorizer {
+        &self.registry().authorizer
     }
 
     /// Notes requests from now on; to be said once.
     pub fn audit_by(&self, audit: Arc<Audit>) {
-        self.audit.set(audit).ok();
+        self.handler.auditor.enable(audit);
     }
 
     /// Runs expensive requests on `executor` from now on, instead of on the runtime. Only the first call counts.
@@ -106,24 +143,20 @@ impl Api {
         self.offload.set(Offload::new(executor)).ok();
     }
 
-    pub(crate) fn audit(&self) -> Option<&Arc<Audit>> {
-        self.audit.get()
-    }
-
     /// The table of what is served now.
     pub fn kinds(&self) -> Arc<Kinds> {
-        self.kinds.borrow().clone()
+        self.registry().definitions.kinds()
     }
 
     /// The table from now on, and each that replaces it.
     pub fn follow_kinds(&self) -> watch::Receiver<Arc<Kinds>> {
-        self.kinds.subscribe()
+        self.registry().definitions.subscribe()
     }
 
     /// Serves these kinds from now on, until a definition changes. Requests under way go on with the table that they began
     /// with.
     pub fn serve_kinds(&self, kinds: Arc<Kinds>) {
-        self.kinds.send_replace(kinds);
+        self.registry().definitions.set_kinds(kinds);
     }
 
     /// Believes others about who users are, from the next request on: `file` is an AuthenticationConfiguration.
@@ -134,7 +167,7 @@ impl Api {
         &self,
         file: &str,
     ) -> Result<(), trireme_model::authentication::InvalidConfiguration> {
-        self.issuers.believe(file)
+        self.handler.authenticator.issuers.believe(file)
     }
 
     /// Answers one request without a socket. `identity` is `None` for an anonymous caller; a bearer
@@ -144,7 +177,7 @@ impl Api {
         identity: Option<Identity>,
         request: http::Request<Bytes>,
     ) -> BoxFuture<'_, http::Response<Body>> {
-        Box::pin(crate::handle::answer(self, identity, request))
+        Box::pin(rest::answer(&self.handler, identity, request))
     }
 
     /// Creates what every cluster has from its first moment: namespaces, roles, bindings, the default storage class and
@@ -152,12 +185,12 @@ impl Api {
     pub fn ensure_bootstrap(
         self: &Arc<Self>,
     ) -> BoxFuture<'_, Result<(), trireme_model::status::Status>> {
-        Box::pin(crate::bootstrap::ensure(self))
+        Box::pin(bootstrap::ensure(self.registry(), &self.bootstrap))
     }
 
     /// Whether the `kubernetes` Service or its endpoints were deleted: pods find the servers by them.
     pub fn has_lost_its_service(&self) -> bool {
-        crate::bootstrap::is_gone(self)
+        bootstrap::is_gone(&self.registry().store)
     }
 
     /// Keeps the APIServices true until `ended`: one for each group that is served, and in each whether somebody answers.
@@ -169,7 +202,7 @@ impl Api {
         ended: &'a CancellationToken,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let kept = aggregation::duty::keep(self, client_authority);
+            let kept = availability::keep(self.registry(), client_authority);
             ended.run_until_cancelled(kept).await;
         })
     }
@@ -182,7 +215,18 @@ impl Api {
         path: &'a str,
         query: &'a [(&'a str, String)],
     ) -> BoxFuture<'a, Option<Result<Value, trireme_model::aggregation::RequestError>>> {
-        Box::pin(aggregation::ask_group(self, group, path, query))
+        Box::pin(aggregation::ask_group(
+            &self.registry().aggregation,
+            group,
+            path,
+            query,
+        ))
+    }
+
+    /// Fetches the JSON document at `url`, and returns it with its cache lifetime. The host may be a Service. The caller
+    /// sets the timeout.
+    pub fn fetch_document<'a>(&'a self, url: &'a str) -> BoxFuture<'a, Answer> {
+        self.mesh_jwks.fetch_document(url)
     }
 
     /// Sets the endpoints of the `kubernetes` Service to these servers' API addresses.
@@ -190,23 +234,20 @@ impl Api {
         self: &'a Arc<Self>,
         addresses: &'a [std::net::SocketAddr],
     ) -> BoxFuture<'a, Result<(), trireme_model::status::Status>> {
-        Box::pin(crate::bootstrap::publish_servers(self, addresses))
+        Box::pin(bootstrap::publish_servers(
+            self.registry(),
+            self.bootstrap.service_network,
+            addresses,
+        ))
     }
 
     /// A leader is known, and this replica has applied what was committed when it was asked.
     pub(crate) fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(self.store.ready())
-    }
-
-    /// The time that objects are stamped with.
-    pub(crate) fn now(&self) -> jiff::Timestamp {
-        // Kubernetes' times have whole seconds.
-        let now = jiff::Timestamp::now();
-        jiff::Timestamp::from_second(now.as_second()).unwrap_or(now)
+        Box::pin(self.registry().store.ready())
     }
 }
 
 /// The objects that [`Api::ensure_bootstrap`] creates.
 pub fn bootstrap_objects() -> Vec<Value> {
-    crate::bootstrap::objects()
+    bootstrap::objects()
 }

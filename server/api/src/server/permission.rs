@@ -9,9 +9,10 @@ use std::sync::Arc;
 use tonic::Request;
 use trireme_model::status::Status;
 
-use crate::api::Api;
-use crate::authorize::Attributes;
-use crate::identity::Identity;
+use crate::endpoints::grpc;
+use crate::request::attributes::Attributes;
+use crate::request::identity::Identity;
+use crate::server::api::Api;
 
 const GROUP: &str = "trireme.io";
 
@@ -67,7 +68,7 @@ impl<'a> Permission<'a> {
     /// # Errors
     /// A 403 that names the missing rule, or a 401 for an anonymous user.
     pub fn check(self, api: &Api, user: &Identity) -> Result<(), Status> {
-        api.authorizer.check(user, &self.attributes())
+        api.authorizer().check(user, &self.attributes())
     }
 
     /// Checks that the caller of a gRPC method has this permission.
@@ -80,6 +81,6 @@ impl<'a> Permission<'a> {
             (Some(api), Some(user)) => self.check(api, user),
             _ => Err(Status::unauthorized()),
         };
-        checked.map_err(|status| super::status(&status))
+        checked.map_err(|status| grpc::status(&status))
     }
 }

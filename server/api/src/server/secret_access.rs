@@ -3,9 +3,9 @@
 use futures_util::future::BoxFuture;
 use trireme_state::Revision;
 
-use crate::api::Api;
-use crate::authorize::Attributes;
-use crate::identity::Identity;
+use crate::request::attributes::Attributes;
+use crate::request::identity::Identity;
+use crate::server::api::Api;
 
 impl Api {
     /// Returns whether `identity` may `get` a Secret now.
@@ -17,11 +17,11 @@ impl Api {
             name,
             ..Attributes::default()
         };
-        self.authorizer.decide(identity, &attributes).allowed
+        self.authorizer().decide(identity, &attributes).allowed
     }
 
     /// Waits, for a second at most, until [`Api::may_get_secret`] reflects the roles and bindings at `revision`.
     pub fn wait_for_rbac(&self, revision: Revision) -> BoxFuture<'_, ()> {
-        Box::pin(self.authorizer.settle(revision))
+        Box::pin(self.authorizer().settle(revision))
     }
 }

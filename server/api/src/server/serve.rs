@@ -1,8 +1,8 @@
 //! One port for REST (HTTP/1.1, HTTP/2) and gRPC, over TLS with optional client certificates.
 
 mod browser;
+mod dashboard;
 mod failover;
-mod pages;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -26,12 +26,14 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::Api;
-use crate::audit::{self, Asker, Peer};
-use crate::grpc::GrpcServices;
-use crate::identity::Identity;
-use crate::respond::{self, Body};
-use crate::{authenticate, failure, grpc};
+use crate::auth::authenticate;
+use crate::endpoints::grpc;
+use crate::endpoints::grpc::GrpcServices;
+use crate::filters::audit::{self, Asker, Peer};
+use crate::request::errors;
+use crate::request::identity::Identity;
+use crate::request::respond::{self, Body};
+use crate::server::api::Api;
 use failover::Failover;
 
 /// Pause after `accept` failed, usually for want of file descriptors: enough for some to be freed,
@@ -77,7 +79,7 @@ pub async fn serve<L: Listener>(
     let acceptor = TlsAcceptor::from(tls);
     let port: Port = port.into();
     let api = port.api.clone();
-    let slots = Arc::new(Semaphore::new(api.config.limits.max_connections));
+    let slots = Arc::new(Semaphore::new(api.handler.limits.max_connections));
     let mut connections = JoinSet::new();
     loop {
         // At the limit new connections wait in the kernel's queue.
@@ -112,9 +114,9 @@ pub async fn serve<L: Listener>(
         while connections.try_join_next().is_some() {}
     }
     drop(listener);
-    api.closing.cancel();
+    api.handler.registry.closing.cancel();
     let drained = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout(api.config.limits.drain_timeout, drained)
+    if tokio::time::timeout(api.handler.limits.drain_timeout, drained)
         .await
         .is_err()
     {
@@ -143,12 +145,12 @@ async fn secured(
     port: Port,
     shutdown: CancellationToken,
 ) -> Result<(), BoxError> {
-    let _counted = port.api.metrics.connection();
-    let limit = port.api.config.limits.header_timeout;
+    let _counted = port.api.handler.metrics.connection();
+    let limit = port.api.handler.limits.header_timeout;
     let stream = tokio::time::timeout(limit, acceptor.accept(io)).await??;
     let (_, session) = stream.get_ref();
     let shown = session.peer_certificates().filter(|chain| {
-        let guests = port.api.config.guests.as_ref();
+        let guests = port.api.guests.as_ref();
         let known = guests.map_or(Ok(()), |guests| guests.knows(chain, UnixTime::now()));
         if let Err(error) = &known {
             tracing::debug!(%error, "a client's certificate");
@@ -173,7 +175,7 @@ pub struct Port {
     services: GrpcServices,
     /// Whose connection it is, where that is known.
     peer: Option<Peer>,
-    pages: Option<Arc<pages::Pages>>,
+    pages: Option<Arc<dashboard::Pages>>,
 }
 
 impl From<Arc<Api>> for Port {
@@ -184,7 +186,7 @@ impl From<Arc<Api>> for Port {
 
 impl Port {
     pub fn new(api: Arc<Api>) -> Port {
-        let services = grpc::services(&api);
+        let services = grpc::services(&api.handler, api.extra_grpc.clone());
         Port {
             api,
             services,
@@ -211,7 +213,7 @@ impl Port {
             peer,
             pages,
         } = self;
-        let limits = &api.config.limits;
+        let limits = &api.handler.limits;
         let mut builder = auto::Builder::new(TokioExecutor::new());
         builder
             .http1()
@@ -233,7 +235,7 @@ impl Port {
             .keep_alive_interval(Some(KEEP_ALIVE))
             .keep_alive_timeout(KEEP_ALIVE);
         let asked = CancellationToken::new();
-        let replica = api.store.replica().clone();
+        let replica = api.handler.registry.store.replica().clone();
         let failover = Failover::new(move || replica.is_lost());
         let close = failover.close.clone();
         let service = {
@@ -285,7 +287,7 @@ impl Port {
 fn request_of(
     api: Arc<Api>,
     services: GrpcServices,
-    pages: Option<Arc<pages::Pages>>,
+    pages: Option<Arc<dashboard::Pages>>,
     identity: Option<Identity>,
     request: Request<Incoming>,
 ) -> BoxFuture<'static, Response<Body>> {
@@ -298,18 +300,18 @@ fn request_of(
             return Box::pin(grpc_of(&api, &services, identity, request)).await;
         }
         let (parts, mut body) = request.into_parts();
-        let limit = api.config.limits.max_object_bytes;
+        let limit = api.handler.limits.max_object_bytes;
         // A request to switch protocols has no body; what follows belongs to the new protocol.
         let bytes = if parts.headers.contains_key(header::UPGRADE) {
             Bytes::new()
         } else {
             let read = Limited::new(&mut body, limit).collect();
-            match tokio::time::timeout(api.config.limits.request_timeout, read).await {
+            match tokio::time::timeout(api.handler.limits.request_timeout, read).await {
                 Ok(Ok(collected)) => collected.to_bytes(),
                 Ok(Err(error)) if error.is::<LengthLimitError>() => {
                     // However it ends, the answer is the same.
                     let _ = tokio::time::timeout(DROPPED_TIMEOUT, drop_rest(body)).await;
-                    return respond::failure(&failure::too_large(limit));
+                    return respond::failure(&errors::too_large(limit));
                 }
                 Ok(Err(error)) => {
                     let status = trireme_model::status::Status::bad_request(format!(
@@ -327,7 +329,7 @@ fn request_of(
             }
         };
         let request = Request::from_parts(parts, bytes);
-        let answered = pages::answer(&api, pages.as_deref(), identity, request).await;
+        let answered = dashboard::answer(&api, pages.as_deref(), identity, request).await;
         answered.unwrap_or_else(|status| respond::failure(&status))
     })
 }
@@ -346,15 +348,11 @@ async fn grpc_of(
     let path = request.uri().path();
     let open = path.starts_with("/grpc.health.v1.Health/")
         || path == "/trireme.v1.Members/Watch"
-        || api
-            .config
-            .open_grpc_methods
-            .iter()
-            .any(|method| method == path);
-    let asker = audit::asker(api, &identity, path, request.headers()).await;
+        || api.open_grpc_methods.iter().any(|method| method == path);
+    let asker = audit::asker(&api.handler.auditor, &identity, path, request.headers()).await;
     let by_token = identity.is_none();
     let identity = match authenticate::identify(
-        api,
+        &api.handler.authenticator,
         identity,
         request.uri().path(),
         request.headers(),
@@ -368,8 +366,16 @@ async fn grpc_of(
     };
     let response = match identity {
         Ok(identity) => {
-            let entry = audit::call(api, asker.as_ref(), &identity, &mut request);
-            if by_token && let Some(token) = authenticate::MeshToken::of(api, &identity, &request) {
+            let entry = audit::call(
+                &api.handler.auditor,
+                asker.as_ref(),
+                &identity,
+                &mut request,
+            );
+            if by_token
+                && let Some(token) =
+                    authenticate::MeshToken::of(&api.handler.authenticator, &identity, &request)
+            {
                 request.extensions_mut().insert(token);
             }
             request.extensions_mut().insert(identity);

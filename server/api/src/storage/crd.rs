@@ -14,13 +14,15 @@ use trireme_model::kinds::{CUSTOM_RESOURCE_DEFINITION, Kinds};
 use trireme_model::status::Status;
 use trireme_state::{Event, EventKind, KeyValue, Revision};
 
-use crate::store::{Follower, Freshness, Store, follow};
+use crate::storage::store::{Follower, Freshness, Store, follow};
 
 /// How long a request waits for this server to serve what a definition says: the table is at most a watch event behind.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Definitions {
     store: Store,
+    /// What is served now. A request takes it once and holds it to its end.
+    kinds: watch::Sender<Arc<Kinds>>,
     /// The table of kinds has every definition up to this revision.
     reached: watch::Receiver<Revision>,
     _follower: AbortOnDropHandle<()>,
@@ -28,19 +30,36 @@ pub(crate) struct Definitions {
 
 impl Definitions {
     /// Serves the kinds of all definitions that this replica has, and then follows them.
-    pub fn start(store: Store, kinds: watch::Sender<Arc<Kinds>>) -> Definitions {
+    pub fn start(store: Store) -> Definitions {
+        let kinds = watch::Sender::new(Kinds::built_in());
         let (sender, reached) = watch::channel(0);
         let table = Table {
             known: BTreeMap::new(),
-            kinds,
+            kinds: kinds.clone(),
             reached: sender,
         };
         let prefix = CUSTOM_RESOURCE_DEFINITION.prefix(None);
         Definitions {
             _follower: follow(store.clone(), prefix, table),
             store,
+            kinds,
             reached,
         }
+    }
+
+    /// Returns the kinds that are currently served.
+    pub fn kinds(&self) -> Arc<Kinds> {
+        self.kinds.borrow().clone()
+    }
+
+    /// Subscribes to changes of the served kinds.
+    pub fn subscribe(&self) -> watch::Receiver<Arc<Kinds>> {
+        self.kinds.subscribe()
+    }
+
+    /// Replaces the served kinds until the next CRD change.
+    pub fn set_kinds(&self, kinds: Arc<Kinds>) {
+        self.kinds.send_replace(kinds);
     }
 
     /// Waits until the table has what was written of definitions at `revision`.

@@ -6,7 +6,7 @@ use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta, table};
 
-use crate::store::Stored;
+use crate::storage::store::Stored;
 
 /// Kept as it lies in the store until someone needs to look inside.
 #[derive(Clone, Debug)]

@@ -1,7 +1,7 @@
 //! Objects in the replica: reading them, and writing them with their preconditions.
 
-mod following;
-mod outline;
+mod partial_decode;
+mod watch_cache;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,8 +16,8 @@ use trireme_state::{
     Command, KeyValue, RangeError, RangeReply, RangeRequest, Reply, Revision, Txn, TxnReply,
 };
 
-use crate::failure;
-pub(crate) use following::{Follower, follow};
+use crate::request::errors;
+pub(crate) use watch_cache::{Follower, follow};
 
 /// How long a read waits for this server to reach a revision that the caller has seen elsewhere:
 /// kube-apiserver waits as long.
@@ -71,7 +71,7 @@ impl Stored {
 
     /// Whether the object is on its way out.
     pub fn is_leaving(&self) -> Result<bool, Status> {
-        outline::is_leaving(&self.raw)
+        partial_decode::is_leaving(&self.raw)
             .map_err(|error| Status::internal(format!("a stored object is not JSON: {error}")))
     }
 
@@ -95,7 +95,7 @@ impl Stored {
     /// Appends the object's metadata as JSON with its resourceVersion, without parsing it.
     pub fn write_metadata(&self, out: &mut Vec<u8>) {
         let rest = self.raw.strip_prefix(HEAD);
-        match rest.and_then(|rest| Some((rest, outline::end_of_map(rest)?))) {
+        match rest.and_then(|rest| Some((rest, partial_decode::end_of_map(rest)?))) {
             Some((rest, end)) => {
                 out.push(b'{');
                 self.write_versioned(&rest[..end], out);
@@ -199,7 +199,11 @@ impl Store {
 
     /// The same with the metadata of `stored` in the place of the object's own.
     pub fn encode_content(&self, stored: &Stored, mut object: Value) -> Result<Bytes, Status> {
-        let Some(end) = stored.raw.strip_prefix(HEAD).and_then(outline::end_of_map) else {
+        let Some(end) = stored
+            .raw
+            .strip_prefix(HEAD)
+            .and_then(partial_decode::end_of_map)
+        else {
             object["metadata"] = stored.value()?["metadata"].take();
             return self.encode(&object);
         };
@@ -210,7 +214,7 @@ impl Store {
 
     fn within_limit(&self, bytes: Vec<u8>) -> Result<Bytes, Status> {
         if bytes.len() > self.max_object_bytes {
-            return Err(failure::too_large(self.max_object_bytes));
+            return Err(errors::too_large(self.max_object_bytes));
         }
         Ok(bytes.into())
     }
@@ -230,7 +234,7 @@ impl Store {
             Freshness::Any if self.caught_up.load(Ordering::Relaxed) => Ok(()),
             Freshness::Any | Freshness::Linearizable => {
                 self.replica.read_barrier().await.map_err(|error| {
-                    failure::unavailable(format!(
+                    errors::unavailable(format!(
                         "the cluster cannot serve consistent reads now: {error}"
                     ))
                 })?;
@@ -245,10 +249,7 @@ impl Store {
         let deadline = tokio::time::Instant::now() + CATCH_UP_TIMEOUT;
         while self.replica.revision() < revision {
             if tokio::time::Instant::now() >= deadline {
-                return Err(failure::version_too_large(
-                    revision,
-                    self.replica.revision(),
-                ));
+                return Err(errors::version_too_large(revision, self.replica.revision()));
             }
             tokio::time::sleep(CATCH_UP_POLL).await;
         }
@@ -330,23 +331,23 @@ pub(crate) fn range_failure(error: RangeError) -> Status {
         RangeError::Compacted { requested, oldest } => {
             Status::expired(format!("too old resource version: {requested} ({oldest})"))
         }
-        RangeError::Future { requested, newest } => failure::version_too_large(requested, newest),
+        RangeError::Future { requested, newest } => errors::version_too_large(requested, newest),
         RangeError::Storage(message) => Status::internal(format!("reading the store: {message}")),
     }
 }
 
 fn propose_failure(error: ProposeError) -> Status {
     match error {
-        ProposeError::NoLeader(_) => failure::unavailable(format!(
+        ProposeError::NoLeader(_) => errors::unavailable(format!(
             "the cluster has no leader at the moment, so that nothing was written; try again ({error})"
         )),
         ProposeError::DiskFull(place) => Status::unavailable(format!(
             "nothing was written because the disk of a server is full: {place}; free space there and writes go on \
              by themselves, reads go on meanwhile"
         )),
-        ProposeError::TooLarge { limit, .. } => failure::too_large(limit),
+        ProposeError::TooLarge { limit, .. } => errors::too_large(limit),
         ProposeError::Level { .. } | ProposeError::Unsealed(_) => {
-            failure::unavailable(error.to_string())
+            errors::unavailable(error.to_string())
         }
         ProposeError::Unknown(why) => Status::timeout(
             format!(
@@ -355,7 +356,7 @@ fn propose_failure(error: ProposeError) -> Status {
             0,
         ),
         ProposeError::Stopped(why) => {
-            failure::unavailable(format!("this server is stopping: {why}"))
+            errors::unavailable(format!("this server is stopping: {why}"))
         }
     }
 }

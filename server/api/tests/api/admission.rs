@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use trireme_api::{Ground, Identity, MASTERS, Operation, OuterStages};
 use trireme_model::status::Status;
 
+use crate::admission_plugins::{Act, Gate, Hook, cluster, hook, label, pass, patch};
 use crate::cluster::{
     CONFIG_MAPS, Cluster, DEPLOYMENTS, PODS, SERVICES, config_map, deployment, pod,
 };
-use crate::stages::{Act, Gate, Hook, cluster, hook, label, pass, patch};
 
 const A: &str = "/api/v1/namespaces/default/configmaps/a";
 

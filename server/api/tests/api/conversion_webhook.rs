@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
-use crate::webhook::Server;
+use crate::webhook_server::Server;
 
 const OLD: &str = "/apis/example.com/v1/tabs";
 const NEW: &str = "/apis/example.com/v2/tabs";

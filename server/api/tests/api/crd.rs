@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 use trireme_state::RangeRequest;
 
-use crate::accepted::warnings;
 use crate::cluster::{Cluster, admin};
+use crate::unsupported_fields::warnings;
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const TABS: &str = "/apis/example.com/v1/namespaces/default/tabs";

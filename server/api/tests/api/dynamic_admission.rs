@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use trireme_api::{Identity, MASTERS, NODES};
 
 use crate::cluster::Cluster;
-use crate::webhook::Server;
+use crate::webhook_server::Server;
 
 const GROUP: &str = "/apis/admissionregistration.k8s.io/v1";
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";

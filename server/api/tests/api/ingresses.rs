@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::accepted::warnings;
 use crate::cluster::{Cluster, version};
+use crate::unsupported_fields::warnings;
 
 const CLASSES: &str = "/apis/networking.k8s.io/v1/ingressclasses";
 const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use crate::accepted::warnings;
 use crate::cluster::{Answer, Cluster, DEPLOYMENTS, SERVICES, deployment};
+use crate::unsupported_fields::warnings;
 
 const RANGES: &str = "/apis/networking.k8s.io/v1/servicecidrs";
 const ADDRESSES: &str = "/apis/networking.k8s.io/v1/ipaddresses";

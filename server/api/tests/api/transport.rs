@@ -267,7 +267,7 @@ async fn both_http_versions_carry_the_certificates_identity() {
 
 #[tokio::test]
 async fn grpc_writes_pass_the_same_stages() {
-    let cluster = Cluster::admitting(crate::stages::refusing(), |_| {}).await;
+    let cluster = Cluster::admitting(crate::admission_plugins::refusing(), |_| {}).await;
     let served = serve_cluster(cluster).await;
     let admin = served.authority.issue("admin", "system:masters");
     let mut client = ResourcesClient::new(served.channel(Some(&admin)).await);
@@ -459,7 +459,7 @@ async fn grpc_means_the_same() {
 #[tokio::test]
 async fn grpc_calls_wait_for_their_turn_too() {
     let served = serve(|config| config.limits.max_requests = 0).await;
-    crate::fairness::hurry(&served.cluster, "eve").await;
+    crate::flowcontrol::hurry(&served.cluster, "eve").await;
     let eve = served.authority.issue("eve", "people");
     let mut client = ResourcesClient::new(served.channel(Some(&eve)).await);
     let list = v1::ListRequest {

@@ -7,8 +7,8 @@ use trireme_model::status::Status;
 use trireme_model::{defaults, meta, schema, strategy};
 
 use crate::admission::review::{Operation, Review};
-use crate::authorize::review::user_info;
 use crate::conversion;
+use crate::request::identity::user_info;
 
 fn operation(review: &Review<'_>) -> &'static str {
     match review.operation() {
@@ -27,7 +27,11 @@ fn has_own_type(review: &Review<'_>) -> bool {
 
 /// The kind that the request names, and the others in whose form the same objects are served.
 pub(super) fn kinds(review: &Review<'_>) -> Vec<Kind> {
-    review.api().kinds().versions_of(&review.write.target.kind)
+    review
+        .context()
+        .definitions
+        .kinds()
+        .versions_of(&review.write.target.kind)
 }
 
 /// The name for messages, where the server may not have drawn one yet.
@@ -59,7 +63,7 @@ pub(super) fn namespace_object(review: &Review<'_>) -> Result<Option<Value>, Sta
         return Ok(None);
     }
     let key = NAMESPACE.key("", review.namespace());
-    let found = review.api().store.read_value(&key)?;
+    let found = review.context().store.read_value(&key)?;
     Ok(Some(found.unwrap_or_else(|| json!({"metadata": {}}))))
 }
 
@@ -139,7 +143,7 @@ impl Subject {
         schema::check(&self.kind, &mut object, schema::FieldValidation::Ignore)?;
         if worked.is_defined() {
             let mut objects = [object];
-            conversion::convert(review.api(), &worked, &mut objects).await?;
+            conversion::convert(&review.context().egress, &worked, &mut objects).await?;
             [object] = objects;
         } else {
             self.kind.to_stored(&mut object);
@@ -165,7 +169,7 @@ async fn shown(review: &Review<'_>, kind: &Kind, object: &Value) -> Result<Value
     let mut object = object.clone();
     if worked.is_defined() {
         let mut objects = [object];
-        conversion::convert(review.api(), kind, &mut objects).await?;
+        conversion::convert(&review.context().egress, kind, &mut objects).await?;
         [object] = objects;
     } else {
         kind.to_served(&mut object);

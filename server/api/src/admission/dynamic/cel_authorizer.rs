@@ -4,13 +4,13 @@ use std::fmt;
 
 use trireme_cel::{Asked, Authority};
 
-use crate::api::Api;
-use crate::authorize::Attributes;
-use crate::identity::Identity;
+use crate::auth::authorize::Authorizer;
+use crate::request::attributes::Attributes;
+use crate::request::identity::Identity;
 
 /// Answers as this server's authorizer does.
 pub(super) struct Permissions<'a> {
-    pub api: &'a Api,
+    pub authorizer: &'a Authorizer,
     /// Who sent the request.
     pub identity: &'a Identity,
 }
@@ -37,7 +37,7 @@ impl Authority for Permissions<'_> {
             path: asked.path.as_deref(),
             ..Attributes::default()
         };
-        let decision = self.api.authorizer.decide(identity, &attributes);
+        let decision = self.authorizer.decide(identity, &attributes);
         (decision.allowed, decision.reason)
     }
 }

@@ -19,7 +19,7 @@ use trireme_model::{Value, meta};
 use trireme_state::{Event, EventKind, KeyValue, Revision};
 
 use super::webhook::Webhook;
-use crate::store::{self, Freshness, Store};
+use crate::storage::store::{self, Freshness, Store};
 
 /// Webhook configurations, policies and bindings are kept under it.
 const PREFIX: &str = "/registry/admissionregistration.k8s.io/";

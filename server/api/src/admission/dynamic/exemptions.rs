@@ -62,7 +62,7 @@ fn goes_with_namespace(review: &Review<'_>) -> bool {
         return false;
     }
     let key = NAMESPACE.key("", review.namespace());
-    let stored = review.api().store.read_value(&key);
+    let stored = review.context().store.read_value(&key);
     matches!(stored, Ok(Some(namespace)) if meta::deletion_timestamp(&namespace).is_some())
 }
 
@@ -76,7 +76,10 @@ pub(super) fn is_webhook(review: &Review<'_>, client: &Value) -> bool {
     if !review.creates() || *review.kind() != *POD || review.namespace() != namespace {
         return false;
     }
-    let stored = review.api().store.read_value(&SERVICE.key(namespace, name));
+    let stored = review
+        .context()
+        .store
+        .read_value(&SERVICE.key(namespace, name));
     let Ok(Some(service)) = stored else {
         return false;
     };

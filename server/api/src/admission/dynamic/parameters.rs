@@ -4,11 +4,10 @@ use trireme_model::kinds::{Kind, NAMESPACE};
 use trireme_model::selector::LabelSelector;
 use trireme_model::{Value, meta};
 
-use super::table::Binding;
+use super::configuration::Binding;
 use crate::admission::review::Review;
-use crate::api::Api;
 use crate::conversion;
-use crate::store::{Freshness, Stored};
+use crate::storage::store::{Freshness, Store, Stored};
 
 /// One for each time that the policy is to be asked; null where it gets none. The error is one of its configuration.
 pub(super) async fn of(
@@ -20,10 +19,10 @@ pub(super) async fn of(
     if param_kind.is_null() || reference.is_null() {
         return Ok(vec![Value::Null]);
     }
-    let api = review.api();
+    let context = review.context();
     let text = |value: &Value, field: &str| value[field].as_str().unwrap_or_default().to_owned();
     let (version, name) = (text(param_kind, "apiVersion"), text(param_kind, "kind"));
-    let kinds = api.kinds();
+    let kinds = context.definitions.kinds();
     let kind = kinds.find_kind(&version, &name).ok_or_else(|| {
         format!("paramKind kind `&ParamKind{{APIVersion:{version},Kind:{name},}}` not known")
     })?;
@@ -42,8 +41,8 @@ pub(super) async fn of(
         return Err(why.to_owned());
     }
     let found = match text(reference, "name").as_str() {
-        "" => selected(api, kind, &namespace, &reference["selector"])?,
-        name => named(api, &kind.key(&namespace, name)).await?,
+        "" => selected(&context.store, kind, &namespace, &reference["selector"])?,
+        name => named(&context.store, &kind.key(&namespace, name)).await?,
     };
     if found.is_empty() && reference["parameterNotFoundAction"] == "Deny" {
         let why = "no params found for policy binding with `Deny` parameterNotFoundAction";
@@ -51,19 +50,19 @@ pub(super) async fn of(
     }
     let mut params = Vec::with_capacity(found.len());
     for stored in found {
-        let shown = conversion::document(api, kind, stored).await;
+        let shown = conversion::document(&context.egress, kind, stored).await;
         let shown = shown.and_then(|document| document.into_value());
         params.push(shown.map_err(|status| status.message)?);
     }
     Ok(params)
 }
 
-async fn named(api: &Api, key: &str) -> Result<Vec<Stored>, String> {
-    let read = || api.store.read(key).map_err(|status| status.message);
+async fn named(store: &Store, key: &str) -> Result<Vec<Stored>, String> {
+    let read = || store.read(key).map_err(|status| status.message);
     let mut found = read()?;
     if found.is_none() {
         // Somebody may just have made it on another server.
-        let caught_up = api.store.fresh(Freshness::Linearizable).await;
+        let caught_up = store.fresh(Freshness::Linearizable).await;
         caught_up.map_err(|status| status.message)?;
         found = read()?;
     }
@@ -71,15 +70,14 @@ async fn named(api: &Api, key: &str) -> Result<Vec<Stored>, String> {
 }
 
 fn selected(
-    api: &Api,
+    store: &Store,
     kind: &Kind,
     namespace: &str,
     selector: &Value,
 ) -> Result<Vec<Stored>, String> {
     let selector = LabelSelector::from_json(selector).map_err(|error| error.to_string())?;
     let prefix = kind.prefix(Some(namespace));
-    let (kvs, _) = api
-        .store
+    let (kvs, _) = store
         .read_prefix(&prefix)
         .map_err(|status| status.message)?;
     let mut found = Vec::new();

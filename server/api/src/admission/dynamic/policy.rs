@@ -5,10 +5,10 @@ use trireme_model::admission::{Data, Judgement, Match, Mutating, Validating};
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 
-use super::authority::Permissions;
-use super::subject::{Subject, called, wanted};
-use super::table::{Binding, Bound, Policy};
-use super::{parameters, spared};
+use super::admission_request::{Subject, called, wanted};
+use super::cel_authorizer::Permissions;
+use super::configuration::{Binding, Bound, Policy};
+use super::{exemptions, parameters};
 use crate::admission::review::Review;
 
 /// Failures that the audit is told of in one note.
@@ -108,7 +108,7 @@ fn told<Found>(
         // A namespace is in none.
         namespace: namespace.filter(|_| is_in).unwrap_or(&Value::Null),
         authority: &Permissions {
-            api: review.api(),
+            authorizer: &review.context().authorizer,
             identity: review.identity(),
         },
     })
@@ -166,7 +166,7 @@ pub(super) async fn change(
             }),
         }
     }
-    let counts = policy.fails && !spared::is_report(review);
+    let counts = policy.fails && !exemptions::is_report(review);
     let Some(first) = objections.first().filter(|_| counts) else {
         return Ok(asked);
     };
@@ -212,7 +212,7 @@ impl Verdict {
             all,
             objections,
         } = cases(review, bound, kinds, namespace).await;
-        let counts = policy.fails && !spared::is_report(review);
+        let counts = policy.fails && !exemptions::is_report(review);
         for fault in objections {
             if counts {
                 self.refuse(review, policy, &fault);
@@ -239,7 +239,7 @@ impl Verdict {
         binding: &Binding,
         judgement: Judgement,
     ) {
-        let is_report = spared::is_report(review);
+        let is_report = exemptions::is_report(review);
         for refusal in judgement.refusals {
             if refusal.unjudged && is_report {
                 continue;

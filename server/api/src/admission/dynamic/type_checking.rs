@@ -22,7 +22,7 @@ impl InnerStage for TypeChecking {
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let warnings = check_types(&review.api().kinds(), review.object());
+        let warnings = check_types(&review.context().definitions.kinds(), review.object());
         let generation = meta::generation(review.object());
         let checked = match warnings.is_empty() {
             true => json!({}),

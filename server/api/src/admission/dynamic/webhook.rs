@@ -12,11 +12,11 @@ use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 use trireme_model::{meta, patch};
 
-use super::authority::Permissions;
-use super::spared;
-use super::subject::{Subject, called, wanted};
+use super::admission_request::{Subject, called, wanted};
+use super::cel_authorizer::Permissions;
+use super::exemptions;
 use crate::admission::review::{Remarks, Review};
-use crate::webhook;
+use crate::egress::webhook;
 
 const REVIEW: &str = "AdmissionReview";
 /// Where a configuration does not say how long to wait: only one that was restored from elsewhere.
@@ -99,7 +99,7 @@ impl Webhook {
         let subject = Subject::of(review, kind).await?;
         match self.conditions(review, &subject) {
             Match::Yes => {}
-            Match::Fault(why) if self.fails && !spared::is_report(review) => {
+            Match::Fault(why) if self.fails && !exemptions::is_report(review) => {
                 return Err(forbidden(why));
             }
             Match::No | Match::Fault(_) => return Ok(None),
@@ -127,7 +127,7 @@ impl Webhook {
             params: &Value::Null,
             namespace: &Value::Null,
             authority: &Permissions {
-                api: review.api(),
+                authorizer: &review.context().authorizer,
                 identity: review.identity(),
             },
         })
@@ -143,7 +143,7 @@ impl Webhook {
         if review.identity().is_own() && self.hangs() {
             return Err("it has not answered a moment ago".to_owned());
         }
-        let uid = crate::uid::draw();
+        let uid = crate::request::uid::draw();
         let mut request = subject.request.clone();
         request["uid"] = uid.as_str().into();
         request["object"] = subject.object.clone();
@@ -153,10 +153,10 @@ impl Webhook {
             "kind": REVIEW,
             "request": request,
         });
-        let limit = spared::patience(review, self.limit);
-        let api = review.api();
+        let limit = exemptions::patience(review, self.limit);
+        let context = review.context();
         let began = Instant::now();
-        let answer = webhook::ask_within(api, &self.client, &question, limit).await;
+        let answer = webhook::ask_within(&context.egress, &self.client, &question, limit).await;
         let read = answer
             .map_err(|error| format!("failed to call webhook: {error}"))
             .and_then(|answer| {
@@ -164,14 +164,16 @@ impl Webhook {
                     .map_err(|error| format!("received invalid webhook response: {error}"))
             });
         let took = began.elapsed();
-        api.metrics.record_webhook(&self.name, read.is_ok(), took);
+        context
+            .metrics
+            .record_webhook(&self.name, read.is_ok(), took);
         self.heard(read.as_ref().err(), took);
         read
     }
 
     fn hangs(&self) -> bool {
         let hung = self.health.lock().ok().and_then(|health| health.hung);
-        hung.is_some_and(|since| since.elapsed() < spared::SILENCE)
+        hung.is_some_and(|since| since.elapsed() < exemptions::SILENCE)
     }
 
     /// Remembers whether it answers, and tells the operator when that changes.
@@ -187,12 +189,12 @@ impl Webhook {
             _ => {}
         }
         health.fails = error.is_some();
-        health.hung = (health.fails && took >= spared::HANGS).then(Instant::now);
+        health.hung = (health.fails && took >= exemptions::HANGS).then(Instant::now);
     }
 
     /// What comes of a write that the webhook has not judged.
     fn unanswered(&self, review: &Review<'_>, why: String) -> Result<(), Status> {
-        let spared = spared::is_report(review) || spared::is_webhook(review, &self.client);
+        let spared = exemptions::is_report(review) || exemptions::is_webhook(review, &self.client);
         match self.fails && !spared {
             true => Err(Status::internal(format!(
                 "failed calling webhook {:?}: {why}",

@@ -9,9 +9,10 @@ use trireme_model::kinds::{CRON_JOB, DESTINATION_RULE, Kind, NAMESPACE, POD, SER
 use trireme_model::status::Status;
 use trireme_model::{Value, meta, mirror};
 
-use super::review::Review;
-use super::{InnerStage, injection};
-use crate::store::{Store, Stored};
+use super::sidecar_injection;
+use crate::admission::InnerStage;
+use crate::admission::review::Review;
+use crate::storage::store::{Store, Stored};
 
 /// Annotations that begin so are read by injection, or by a sidecar's interception.
 const SIDECAR_ANNOTATIONS: [&str; 5] = [
@@ -59,7 +60,7 @@ impl InnerStage for Ambient {
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let (kind, object, old) = (review.kind(), review.object(), review.old());
-        let store = &review.api().store;
+        let store = &review.context().store;
         let mut is_enrolled = false;
         // No write is refused for a warning that cannot be found out.
         let found = if let Some((path, pod)) = pods_of(kind, object) {
@@ -72,7 +73,7 @@ impl InnerStage for Ambient {
             // A pod has been given its sidecar by now; those of a template will be.
             candidate.has_proxy |= *kind != *POD
                 && candidate.is_asked_for(is_ambient(&labels))
-                && injection::wanted(review.namespace(), &labels, pod);
+                && sidecar_injection::wanted(review.namespace(), &labels, pod);
             is_enrolled = is_ambient(&labels) && candidate.is_enrolled(true);
             of_pod(path, pod, candidate, is_ambient(&labels))
         } else if *kind == *DESTINATION_RULE {
@@ -193,7 +194,7 @@ fn of_pod(path: &str, pod: &Value, candidate: Candidate<'_>, in_ambient: bool) -
         }
     }
     let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
-    let socket = injection::template::WORKLOAD_SOCKET;
+    let socket = sidecar_injection::template::WORKLOAD_SOCKET;
     if volumes.any(|it| it["name"] == socket) {
         found.push(format!(
             "{path}spec.volumes[{socket}]: only a sidecar serves the Workload API there"
@@ -223,7 +224,7 @@ fn of_namespace(namespace: &Value) -> Vec<String> {
         found.push(format!(
             "{label}: has no effect; the mesh itself rests on {name}"
         ));
-    } else if is_ambient(&labels) && injection::wanted(name, &labels, &Value::Null) {
+    } else if is_ambient(&labels) && sidecar_injection::wanted(name, &labels, &Value::Null) {
         found.push(format!(
             "{label}: the namespace asks for sidecars too, and new pods get one; remove istio-injection and istio.io/rev"
         ));

@@ -9,10 +9,11 @@ use trireme_model::kinds::CERTIFICATE_SIGNING_REQUEST;
 use trireme_model::meta;
 use trireme_model::status::{FieldError, Status};
 
-use super::InnerStage;
-use super::review::{Operation, Review};
-use crate::authorize::Attributes;
-use crate::identity::{Identity, MASTERS};
+use crate::admission::InnerStage;
+use crate::admission::review::{Operation, Review};
+use crate::request::attributes::Attributes;
+use crate::request::clock;
+use crate::request::identity::{Identity, MASTERS};
 
 /// Writes into a request who has made it, and when something was said of it.
 pub(super) struct Requests;
@@ -46,8 +47,8 @@ impl InnerStage for Requests {
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let identity = review.write.caller.identity;
-        let now = meta::timestamp(review.api().now());
+        let identity = review.write.identity;
+        let now = meta::timestamp(clock::now());
         match review.old {
             None => sign(&mut review.object["spec"], identity),
             Some(old) => date(&mut review.object, old, &now),
@@ -107,7 +108,7 @@ fn check(review: &Review<'_>, verb: &str) -> Result<(), Status> {
             name,
             ..Attributes::default()
         };
-        let authorizer = &review.api().authorizer;
+        let authorizer = &review.context().authorizer;
         authorizer.decide(review.identity(), &attributes).allowed
     };
     if may(signer) || may(&all_of_domain) {

@@ -3,8 +3,8 @@
 use trireme_model::kinds::CUSTOM_RESOURCE_DEFINITION;
 use trireme_model::status::Status;
 
-use super::InnerStage;
-use super::review::Review;
+use crate::admission::InnerStage;
+use crate::admission::review::Review;
 
 pub(super) struct DefinitionLifecycle;
 
@@ -23,7 +23,7 @@ impl InnerStage for DefinitionLifecycle {
         };
         let key = CUSTOM_RESOURCE_DEFINITION.key("", name);
         // This server may still serve what is gone.
-        let stored = review.api().store.read(&key)?;
+        let stored = review.context().store.read(&key)?;
         let stored = stored.ok_or_else(Status::path_not_found)?;
         if stored.is_leaving()? {
             let why = "create not allowed while custom resource definition is terminating";

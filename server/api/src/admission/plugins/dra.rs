@@ -12,8 +12,9 @@ use trireme_model::status::{FieldError, Status};
 use trireme_model::{Value, meta};
 use trireme_state::Operation as Change;
 
-use super::InnerStage;
-use super::review::Review;
+use crate::admission::InnerStage;
+use crate::admission::review::Review;
+use crate::request::clock;
 
 const PAGES: &str = "/registry/ranges/devicepools/";
 /// Pools share so many pages, which stay: a few pools each in the largest cluster, however many come and go.
@@ -56,7 +57,7 @@ fn date_taints(review: &mut Review<'_>) {
     fn each(list: Option<&mut Value>) -> impl Iterator<Item = &mut Value> {
         list.and_then(Value::as_array_mut).into_iter().flatten()
     }
-    let now = meta::timestamp(review.api().now());
+    let now = meta::timestamp(clock::now());
     for device in each(review.object_mut().pointer_mut("/spec/devices")) {
         for taint in each(device.get_mut("taints")) {
             meta::map_mut(taint)
@@ -76,7 +77,7 @@ fn admin_access(review: &Review<'_>, list: &str, flag: &str) -> Result<(), Statu
         return Ok(());
     };
     let namespace = review
-        .api()
+        .context()
         .store
         .read_value(&NAMESPACE.key("", review.namespace()))?;
     if namespace.is_some_and(|it| meta::label(&it, ADMIN_LABEL) == Some("true")) {
@@ -102,7 +103,7 @@ fn pages_of(claim: &Value) -> BTreeSet<String> {
 
 /// Writes the claim on a page, and strikes those that have given their devices back.
 fn enter(review: &mut Review<'_>, page: String) -> Result<(), Status> {
-    let store = &review.api().store;
+    let store = &review.context().store;
     let (revision, known) = match store.read(&page)? {
         Some(stored) => (stored.mod_revision, stored.value()?),
         None => (0, Value::Null),

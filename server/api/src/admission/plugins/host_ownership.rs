@@ -14,11 +14,11 @@ use trireme_model::kinds::{INGRESS, NAMESPACE};
 use trireme_model::status::{FieldError, Status};
 use trireme_model::{Value, meta};
 
-use super::InnerStage;
-use super::difference::same;
-use super::former_ingress_classes::{assignment, read_classes};
-use super::review::{Operation, Review};
-use crate::store::Stored;
+use super::ingress_class_history::{assignment, read_classes};
+use crate::admission::InnerStage;
+use crate::admission::diff::same;
+use crate::admission::review::{Operation, Review};
+use crate::storage::store::Stored;
 
 /// Maintains [`CLAIMS_ANNOTATION`]. Whatever the request has in it is discarded.
 pub(super) struct HostClaims;
@@ -100,7 +100,7 @@ fn inherited(review: &Review<'_>, added: &BTreeSet<Claim>) -> Result<BTreeMap<Cl
     if added.is_empty() {
         return Ok(found);
     }
-    let store = &review.api().store;
+    let store = &review.context().store;
     let classes = read_classes(store)?;
     // By host, target and listener; `None` stands for any.
     let mut earliest: BTreeMap<(String, Option<String>, Option<String>), u64> = BTreeMap::new();

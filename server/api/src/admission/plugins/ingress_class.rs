@@ -6,9 +6,9 @@ use trireme_model::kinds::{
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use super::InnerStage;
-use super::review::Review;
-use crate::store::Stored;
+use crate::admission::InnerStage;
+use crate::admission::review::Review;
+use crate::storage::store::Stored;
 
 pub(super) struct DefaultIngressClass;
 
@@ -28,7 +28,7 @@ impl InnerStage for DefaultIngressClass {
     /// Of several the youngest, and of equally young ones the first by name.
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let (classes, _) = review
-            .api()
+            .context()
             .store
             .read_prefix(&INGRESS_CLASS.prefix(None))?;
         let mut default: Option<Value> = None;

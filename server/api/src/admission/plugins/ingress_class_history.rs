@@ -11,9 +11,10 @@ use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 use trireme_state::Operation as Change;
 
-use super::InnerStage;
-use super::review::Review;
-use crate::store::{Store, Stored};
+use crate::admission::InnerStage;
+use crate::admission::review::Review;
+use crate::request::clock;
+use crate::storage::store::{Store, Stored};
 
 /// An entry has at most 600 bytes, and all annotations of an object together at most 256 KiB.
 const MAX_FORMER_CLASSES: usize = 256;
@@ -38,7 +39,10 @@ impl InnerStage for FormerIngressClasses {
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let (store, key) = (&review.api().store, NAMESPACE.key("", SETTINGS_NAMESPACE));
+        let (store, key) = (
+            &review.context().store,
+            NAMESPACE.key("", SETTINGS_NAMESPACE),
+        );
         let Some(stored) = store.read(&key)? else {
             return Ok(());
         };
@@ -52,7 +56,7 @@ impl InnerStage for FormerIngressClasses {
                 let entry = former.entry(review.name().to_owned()).or_default();
                 entry.controller = old.controller;
                 if old.is_default {
-                    entry.default_until = Some(review.api().now().as_second());
+                    entry.default_until = Some(clock::now().as_second());
                 }
             }
             // An administrator hands the class over to the built-in gateway.

@@ -10,10 +10,10 @@ use trireme_model::kinds::{INGRESS, Kind, SECRET, SERVICE};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use super::InnerStage;
-use super::former_ingress_classes::{assignment, read_classes};
-use super::review::Review;
-use crate::store::Store;
+use super::ingress_class_history::{assignment, read_classes};
+use crate::admission::InnerStage;
+use crate::admission::review::Review;
+use crate::storage::store::Store;
 
 pub(super) struct Warnings;
 
@@ -28,7 +28,7 @@ impl InnerStage for Warnings {
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let names = Names {
-            store: &review.api().store,
+            store: &review.context().store,
             namespace: review.namespace(),
         };
         // No write is refused for a warning, nor for one that cannot be found out.

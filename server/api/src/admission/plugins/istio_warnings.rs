@@ -17,9 +17,8 @@ use trireme_model::kinds::{
 use trireme_model::status::Status;
 use trireme_model::validate;
 
-use super::InnerStage;
-use super::review::Review;
-use crate::api::Api;
+use crate::admission::review::Review;
+use crate::admission::{AdmissionContext, InnerStage};
 
 /// Every sidecar.
 const MESH: &str = "mesh";
@@ -45,7 +44,7 @@ impl InnerStage for Warnings {
             review.warn(warning);
         }
         if kind.is_istio() {
-            for warning in warnings(review.api(), kind, &review.object) {
+            for warning in warnings(review.context(), kind, &review.object) {
                 review.warn(warning);
             }
         }
@@ -55,8 +54,8 @@ impl InnerStage for Warnings {
 
 /// What of a new or changed object's names leads nowhere. Answers nothing where the store cannot be read: a warning
 /// is no reason to refuse a write.
-fn warnings(api: &Api, kind: &Kind, object: &Value) -> Vec<String> {
-    let names = Names { api };
+fn warnings(context: &AdmissionContext, kind: &Kind, object: &Value) -> Vec<String> {
+    let names = Names { context };
     let mut found = Vec::new();
     if *kind == *VIRTUAL_SERVICE {
         if let Ok(object) = Object::read(object) {
@@ -195,7 +194,7 @@ fn http_destinations<'a>(
 
 /// What there is, as this server has it.
 struct Names<'a> {
-    api: &'a Api,
+    context: &'a AdmissionContext,
 }
 
 impl Names<'_> {
@@ -204,12 +203,15 @@ impl Names<'_> {
         if host.contains('.') || host.starts_with('*') {
             return host.trim_end_matches('.').to_owned();
         }
-        format!("{host}.{namespace}.svc.{}", self.api.config.cluster_domain)
+        format!("{host}.{namespace}.svc.{}", self.context.cluster_domain)
     }
 
     fn exists(&self, kind: &Kind, namespace: &str, name: &str) -> bool {
         // What cannot be read is not called missing.
-        !matches!(self.api.store.read(&kind.key(namespace, name)), Ok(None))
+        !matches!(
+            self.context.store.read(&kind.key(namespace, name)),
+            Ok(None)
+        )
     }
 
     /// Whether a Service or a ServiceEntry has this name. Names with wildcards are not followed.
@@ -217,7 +219,7 @@ impl Names<'_> {
         if host.starts_with('*') {
             return true;
         }
-        let suffix = format!(".svc.{}", self.api.config.cluster_domain);
+        let suffix = format!(".svc.{}", self.context.cluster_domain);
         if let Some((name, namespace)) = host
             .strip_suffix(&suffix)
             .and_then(|rest| rest.split_once('.'))
@@ -268,7 +270,7 @@ impl Names<'_> {
         kind: &Kind,
         needle: &str,
     ) -> Option<Vec<Object<S>>> {
-        let (kvs, _) = self.api.store.read_prefix(&kind.prefix(None)).ok()?;
+        let (kvs, _) = self.context.store.read_prefix(&kind.prefix(None)).ok()?;
         if kvs.len() > SCAN_MAX {
             return None;
         }

@@ -6,9 +6,9 @@ use trireme_model::status::Status;
 use trireme_model::typed::Typed;
 use trireme_model::{meta, strategy};
 
-use super::InnerStage;
-use super::review::Review;
-use crate::store::Stored;
+use crate::admission::InnerStage;
+use crate::admission::review::Review;
+use crate::storage::store::Stored;
 
 const NAME: &str = "LimitRanger";
 
@@ -68,7 +68,7 @@ impl InnerStage for Limits {
 
 fn ranges(review: &Review<'_>) -> Result<Vec<Range>, Status> {
     let prefix = LIMIT_RANGE.prefix(Some(review.namespace()));
-    let (stored, _) = review.api().store.read_prefix(&prefix)?;
+    let (stored, _) = review.context().store.read_prefix(&prefix)?;
     let read = |kv| {
         Range::read(Stored::new(kv).value()?)
             .map_err(|error| Status::internal(format!("a stored LimitRange: {error}")))

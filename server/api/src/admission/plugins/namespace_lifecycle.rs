@@ -4,9 +4,9 @@ use serde_json::json;
 use trireme_model::kinds::NAMESPACE;
 use trireme_model::status::Status;
 
-use super::InnerStage;
-use super::review::{Operation, Review};
-use crate::failure;
+use crate::admission::InnerStage;
+use crate::admission::review::{Operation, Review};
+use crate::request::errors;
 
 /// Every cluster has these, and parts of it rely on them.
 pub(crate) const PERMANENT: [&str; 4] =
@@ -32,8 +32,8 @@ impl InnerStage for NamespaceLifecycle {
             return deletable(review);
         }
         let key = NAMESPACE.key("", review.namespace());
-        let Some(stored) = review.api().store.read_steady(&key)? else {
-            return Err(failure::namespace_not_found(review.namespace()));
+        let Some(stored) = review.context().store.read_steady(&key)? else {
+            return Err(errors::namespace_not_found(review.namespace()));
         };
         if stored.is_leaving()? {
             return Err(terminating(review));

@@ -8,9 +8,9 @@ use trireme_model::status::Status;
 use trireme_model::volumes::LOCAL_PATH;
 use trireme_model::{Value, meta, mirror};
 
-use super::InnerStage;
-use super::difference::Difference;
-use super::review::{Operation, Review};
+use crate::admission::InnerStage;
+use crate::admission::diff::Difference;
+use crate::admission::review::{Operation, Review};
 
 pub(super) struct NodeRestriction;
 

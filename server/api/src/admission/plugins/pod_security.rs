@@ -9,8 +9,8 @@ use trireme_model::kinds::{NAMESPACE, POD};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use super::InnerStage;
-use super::review::{Operation, Review};
+use crate::admission::InnerStage;
+use crate::admission::review::{Operation, Review};
 use checks::{Subject, violations};
 use policy::{Level, PREFIX, Policy, Standard};
 
@@ -50,7 +50,7 @@ impl InnerStage for PodSecurity {
             return Ok(());
         }
         let key = NAMESPACE.key("", review.namespace());
-        let Some(stored) = review.api().store.read(&key)? else {
+        let Some(stored) = review.context().store.read(&key)? else {
             return Ok(());
         };
         // Most namespaces say nothing: theirs need not be read.
@@ -143,7 +143,10 @@ fn namespace(review: &mut Review<'_>) -> Result<(), Status> {
 /// What running pods would be refused for.
 fn existing(review: &Review<'_>, standard: Standard) -> Result<Vec<String>, Status> {
     let name = review.name();
-    let (pods, _) = review.api().store.read_prefix(&POD.prefix(Some(name)))?;
+    let (pods, _) = review
+        .context()
+        .store
+        .read_prefix(&POD.prefix(Some(name)))?;
     let mut found: BTreeMap<String, (String, usize)> = BTreeMap::new();
     for kv in pods.iter().take(PODS_MAX) {
         let Ok(pod) = serde_json::from_slice::<Value>(&kv.value) else {

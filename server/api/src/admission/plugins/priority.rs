@@ -4,9 +4,9 @@ use trireme_model::kinds::{POD, PRIORITY_CLASS, SYSTEM_CLASSES};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use super::InnerStage;
-use super::review::{Operation, Review};
-use crate::store::{Store, Stored};
+use crate::admission::InnerStage;
+use crate::admission::review::{Operation, Review};
+use crate::storage::store::{Store, Stored};
 
 const NAME: &str = "Priority";
 
@@ -30,7 +30,7 @@ impl InnerStage for Priority {
             keep(&mut review.object["spec"], &old.unwrap_or_default());
             return Ok(());
         }
-        let store = &review.api().store;
+        let store = &review.context().store;
         let pod = &mut review.object;
         let name = pod["spec"]["priorityClassName"].as_str().unwrap_or("");
         let class = if name.is_empty() {
@@ -69,7 +69,7 @@ impl InnerStage for Classes {
             return Ok(());
         }
         // Two that are written at the same moment can both pass: the lower one is the default then.
-        match default_class(&review.api().store)? {
+        match default_class(&review.context().store)? {
             Some(other) if meta::name(&other) != name => {
                 let other = meta::name(&other);
                 let why = format!(

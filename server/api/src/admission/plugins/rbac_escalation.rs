@@ -5,11 +5,12 @@ use trireme_model::kinds::{self, Kind};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use super::InnerStage;
-use super::review::Review;
-use crate::authorize::policy::{Rule, path_matches, rules_in};
-use crate::authorize::{Attributes, Authorizer};
-use crate::identity::Identity;
+use crate::admission::InnerStage;
+use crate::admission::review::Review;
+use crate::auth::authorize::Authorizer;
+use crate::auth::authorize::rbac::{Rule, path_matches, rules_in};
+use crate::request::attributes::Attributes;
+use crate::request::identity::Identity;
 
 pub(super) struct Escalation;
 
@@ -28,7 +29,7 @@ impl InnerStage for Escalation {
         if review.old.is_some_and(|old| grants_as(&review.object, old)) {
             return Ok(());
         }
-        let authorizer = &review.api().authorizer;
+        let authorizer = &review.context().authorizer;
         check(authorizer, review.identity(), review.kind(), &review.object)
     }
 }

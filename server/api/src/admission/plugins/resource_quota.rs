@@ -11,9 +11,10 @@ use trireme_model::status::Status;
 use trireme_model::typed::Typed;
 use trireme_state::Operation as Change;
 
-use super::InnerStage;
-use super::review::{Operation, Review};
-use crate::store::Stored;
+use crate::admission::InnerStage;
+use crate::admission::review::{Operation, Review};
+use crate::request::clock;
+use crate::storage::store::Stored;
 
 pub(super) struct ResourceQuota;
 
@@ -36,7 +37,7 @@ impl InnerStage for ResourceQuota {
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let prefix = RESOURCE_QUOTA.prefix(Some(review.namespace()));
-        let (quotas, _) = review.api().store.read_prefix(&prefix)?;
+        let (quotas, _) = review.context().store.read_prefix(&prefix)?;
         for kv in quotas {
             let mut quota = Stored::new(&kv).value()?;
             let known = Quota::read(quota.clone()).map_err(unreadable)?;
@@ -44,7 +45,7 @@ impl InnerStage for ResourceQuota {
                 continue;
             };
             quota["status"]["used"] = written(&used);
-            let value = review.api().store.encode(&quota)?;
+            let value = review.context().store.encode(&quota)?;
             let key = String::from_utf8_lossy(&kv.key).into_owned();
             review.expect(key, kv.mod_revision);
             review
@@ -70,7 +71,7 @@ fn unreadable(error: impl std::fmt::Display) -> Status {
 
 /// What is in use once the object is written, where that is more than before; or why it must not be.
 fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status> {
-    let (kind, now) = (review.kind(), review.api().now());
+    let (kind, now) = (review.kind(), clock::now());
     let status = quota.status.clone().unwrap_or_default();
     let hard = read(status.hard.as_ref());
     let limited: Vec<&str> = hard
@@ -169,7 +170,7 @@ impl InnerStage for Recount {
         let status = quota.status.unwrap_or_default();
         let hard = status.hard.unwrap_or_default();
         let mut tally = Tally::new(&spec, hard.keys().map(String::as_str));
-        let kinds = review.api().kinds();
+        let kinds = review.context().definitions.kinds();
         for kind in &kinds.followed() {
             if kind.is_namespaced() && tally.follows(kind) {
                 count(review, kind, &mut tally)?;
@@ -194,9 +195,9 @@ impl InnerStage for Recount {
 }
 
 fn count(review: &Review<'_>, kind: &Kind, tally: &mut Tally<'_>) -> Result<(), Status> {
-    let now = review.api().now();
+    let now = clock::now();
     let prefix = kind.prefix(Some(review.namespace()));
-    for kv in review.api().store.read_prefix(&prefix)?.0 {
+    for kv in review.context().store.read_prefix(&prefix)?.0 {
         if [POD, SERVICE, PERSISTENT_VOLUME_CLAIM, RESOURCE_CLAIM].contains(&kind) {
             let object = Stored::new(&kv).value()?;
             Subject::read(kind, &object, |subject| tally.add(kind, subject, now))

@@ -5,9 +5,9 @@ use trireme_model::kinds::{POD, RUNTIME_CLASS};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use super::InnerStage;
-use super::review::Review;
-use crate::store::Store;
+use crate::admission::InnerStage;
+use crate::admission::review::Review;
+use crate::storage::store::Store;
 
 pub(super) struct RuntimeClass;
 
@@ -29,7 +29,7 @@ impl InnerStage for RuntimeClass {
         if *review.kind() != *POD {
             return warn(review);
         }
-        let store = &review.api().store;
+        let store = &review.context().store;
         let refused = match missing(store, &review.object["spec"])? {
             Some(why) => Some(why),
             None => {
@@ -50,7 +50,7 @@ fn warn(review: &mut Review<'_>) -> Result<(), Status> {
     let is_new = review
         .old()
         .is_none_or(|old| old["spec"]["template"]["spec"] != *spec);
-    if is_new && let Some(why) = missing(&review.api().store, spec)? {
+    if is_new && let Some(why) = missing(&review.context().store, spec)? {
         review.warn(format!(
             "its pods will be refused: spec.template.spec.runtimeClassName: {why}"
         ));

@@ -2,8 +2,8 @@
 //! Service, so that no two Services can hold one. So are the addresses out of pools, which a controller chooses and
 //! writes into the status.
 
+mod cidr;
 mod nodeports;
-mod ranges;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,9 +17,9 @@ use trireme_model::strategy::families;
 use trireme_model::{Value, meta, metallb};
 use trireme_state::{Operation, Txn};
 
-use super::InnerStage;
-use super::review::{Operation as Request, Review, chance};
-use crate::api::{Api, ConfigError};
+use crate::admission::review::{Operation as Request, Review, chance};
+use crate::admission::{AdmissionContext, InnerStage};
+use crate::config::ConfigError;
 
 const ADDRESSES: &str = "/registry/ranges/serviceips/";
 const NODE_PORTS: &str = "/registry/ranges/servicenodeports/";
@@ -89,10 +89,10 @@ impl InnerStage for Addresses {
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         if *review.kind() == *IP_ADDRESS {
-            return ranges::admit_address(review);
+            return cidr::admit_address(review);
         }
         if *review.kind() == *SERVICE_CIDR {
-            return ranges::admit_range(review);
+            return cidr::admit_range(review);
         }
         let held = review.old.map(keys).unwrap_or_default();
         if review.writes_whole() {
@@ -101,7 +101,7 @@ impl InnerStage for Addresses {
         let wanted = keys(&review.object);
         for key in wanted.difference(&held) {
             if let Some(address) = key.strip_prefix(ADDRESSES).and_then(|it| it.parse().ok()) {
-                ranges::rest_on(review, address)?;
+                cidr::rest_on(review, address)?;
             }
             match key.strip_prefix(POOL_ADDRESSES) {
                 Some(address) => take_pool_address(review, key, address)?,
@@ -117,12 +117,16 @@ impl InnerStage for Addresses {
 
 /// Gives the Service what it leaves to the server.
 fn complete(review: &mut Review<'_>, held: &BTreeSet<String>) -> Result<(), Status> {
-    let api = review.api();
+    let context = review.context();
     let new = &mut review.object;
     if let Some(old) = review.old {
         drop_what_the_type_has_not(old, new);
     }
-    let served: Vec<&str> = api.service_network.ranges().map(|it| it.family()).collect();
+    let served: Vec<&str> = context
+        .service_network
+        .ranges()
+        .map(|it| it.family())
+        .collect();
     match families::settle(new, review.old, &served) {
         Ok(true) => {}
         // Validation names it, with all else that is wrong.
@@ -131,9 +135,9 @@ fn complete(review: &mut Review<'_>, held: &BTreeSet<String>) -> Result<(), Stat
     }
     let mut chance = chance(new);
     let mut errors = Vec::new();
-    cluster_ips(api, held, new, &mut chance, &mut errors)?;
-    nodeports::node_ports(api, held, new, &mut chance, &mut errors)?;
-    nodeports::health_port(api, held, new, &mut chance, &mut errors)?;
+    cluster_ips(context, held, new, &mut chance, &mut errors)?;
+    nodeports::node_ports(context, held, new, &mut chance, &mut errors)?;
+    nodeports::health_port(context, held, new, &mut chance, &mut errors)?;
     match errors.is_empty() {
         true => Ok(()),
         false => Err(Status::invalid(SERVICE, meta::name(new), errors)),
@@ -142,7 +146,7 @@ fn complete(review: &mut Review<'_>, held: &BTreeSet<String>) -> Result<(), Stat
 
 /// Whoever chose the address may not have seen yet that another Service has got it: then he has to choose anew.
 fn take_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Result<(), Status> {
-    let store = &review.api().store;
+    let store = &review.context().store;
     let Some(taken) = store.read(key)? else {
         review.take(key.to_owned());
         return Ok(());
@@ -288,7 +292,7 @@ fn port_key(port: i64) -> String {
 
 /// Gives a Service an address of each of its families.
 fn cluster_ips(
-    api: &Api,
+    context: &AdmissionContext,
     held: &BTreeSet<String>,
     service: &mut Value,
     chance: &mut impl Rng,
@@ -301,7 +305,7 @@ fn cluster_ips(
         set_cluster_ips(service, vec!["None".to_owned()]);
         return Ok(());
     }
-    let offered = ranges::offered(api)?;
+    let offered = cidr::offered(context)?;
     let mut addresses = texts(service, "clusterIPs");
     for (index, family) in texts(service, "ipFamilies").iter().enumerate() {
         let of_family = offered.iter().filter(|it| it.range.family() == family);
@@ -311,7 +315,7 @@ fn cluster_ips(
             if of_family.is_empty() {
                 break;
             }
-            let Some(address) = ranges::pick(api, &of_family, chance)? else {
+            let Some(address) = cidr::pick(context, &of_family, chance)? else {
                 errors.push(FieldError::invalid(
                     "spec.clusterIPs",
                     json!([""]),
@@ -335,7 +339,7 @@ fn cluster_ips(
                 "the provided IP ({address}) is not in the valid range. The range of valid IPs is {}",
                 valid.join(", ")
             )
-        } else if ranges::is_taken(api, address)? {
+        } else if cidr::is_taken(context, address)? {
             "provided IP is already allocated".to_owned()
         } else {
             continue;

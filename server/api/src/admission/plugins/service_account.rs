@@ -4,9 +4,10 @@ use trireme_model::kinds::{POD, SERVICE_ACCOUNT};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta, mirror};
 
-use super::review::Review;
-use super::{InnerStage, token_volume};
-use crate::api::Api;
+use super::token_volume;
+use crate::admission::InnerStage;
+use crate::admission::review::Review;
+use crate::storage::store::Store;
 
 pub(super) struct ServiceAccount;
 
@@ -30,11 +31,11 @@ impl InnerStage for ServiceAccount {
                 _ => Ok(()),
             };
         }
-        complete(review.api(), &mut review.object)
+        complete(&review.context().store, &mut review.object)
     }
 }
 
-fn complete(api: &Api, pod: &mut Value) -> Result<(), Status> {
+fn complete(store: &Store, pod: &mut Value) -> Result<(), Status> {
     let given = |field: &str| {
         let name = pod.get("spec")?.get(field)?.as_str()?;
         (!name.is_empty()).then(|| name.to_owned())
@@ -43,9 +44,7 @@ fn complete(api: &Api, pod: &mut Value) -> Result<(), Status> {
         .or_else(|| given("serviceAccount"))
         .unwrap_or_else(|| "default".to_owned());
     let namespace = meta::namespace(pod).to_owned();
-    let account = api
-        .store
-        .read_value(&SERVICE_ACCOUNT.key(&namespace, &name))?;
+    let account = store.read_value(&SERVICE_ACCOUNT.key(&namespace, &name))?;
     if account.is_none() && name != "default" {
         let why = format!(
             "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"

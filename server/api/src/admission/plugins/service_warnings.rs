@@ -14,9 +14,9 @@ use trireme_model::targets::{self, Fault, Source};
 use trireme_model::typed::Typed;
 use trireme_model::{Value, meta};
 
-use super::InnerStage;
-use super::review::Review;
-use crate::store::{Store, Stored};
+use crate::admission::InnerStage;
+use crate::admission::review::Review;
+use crate::storage::store::{Store, Stored};
 
 /// Most objects of a namespace that are looked through on a write; in larger ones the condition alone tells.
 const SCAN_MAX: usize = 2000;
@@ -42,7 +42,7 @@ impl InnerStage for Warnings {
             return Ok(());
         }
         let names = Names {
-            store: &review.api().store,
+            store: &review.context().store,
             namespace: review.namespace(),
         };
         // No write is refused for a warning, nor for one that cannot be found out.

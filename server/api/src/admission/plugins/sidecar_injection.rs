@@ -20,9 +20,8 @@ use trireme_model::range::Range;
 use trireme_model::status::{FieldError, Status};
 use trireme_model::{defaults, mirror, strategy};
 
-use super::InnerStage;
-use super::review::Review;
-use crate::api::Api;
+use crate::admission::review::Review;
+use crate::admission::{AdmissionContext, InnerStage};
 use template::{CONTAINER, IMAGE, Proxy, Role};
 
 const INJECT: &str = "sidecar.istio.io/inject";
@@ -64,13 +63,13 @@ impl InnerStage for SidecarInjection {
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        inject(review.api(), &mut review.object)
+        inject(review.context(), &mut review.object)
     }
 }
 
-fn inject(api: &Api, pod: &mut Value) -> Result<(), Status> {
+fn inject(context: &AdmissionContext, pod: &mut Value) -> Result<(), Status> {
     let namespace = meta::namespace(pod).to_owned();
-    let labels = api
+    let labels = context
         .store
         .read_value(&NAMESPACE.key("", &namespace))?
         .map(|namespace| meta::labels(&namespace))
@@ -84,8 +83,8 @@ fn inject(api: &Api, pod: &mut Value) -> Result<(), Status> {
     }
     write(
         pod,
-        api.service_network.api_address(),
-        &api.config.cluster_domain,
+        context.service_network.api_address(),
+        &context.cluster_domain,
     )
 }
 

@@ -9,10 +9,9 @@ use trireme_model::status::Status;
 use trireme_model::volumes::{ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION};
 use trireme_model::{Value, meta};
 
-use super::InnerStage;
-use super::review::{Operation, Review};
-use crate::api::Api;
-use crate::store::Stored;
+use crate::admission::InnerStage;
+use crate::admission::review::{Operation, Review};
+use crate::storage::store::{Store, Stored};
 
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
@@ -33,7 +32,7 @@ impl InnerStage for DefaultStorageClass {
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        if let Some(class) = default_class(review.api())? {
+        if let Some(class) = default_class(&review.context().store)? {
             review.object["spec"]["storageClassName"] = class.into();
         }
         Ok(())
@@ -41,8 +40,8 @@ impl InnerStage for DefaultStorageClass {
 }
 
 /// Of several the youngest, and of equally young ones the first by name.
-fn default_class(api: &Api) -> Result<Option<String>, Status> {
-    let (classes, _) = api.store.read_prefix(&STORAGE_CLASS.prefix(None))?;
+fn default_class(store: &Store) -> Result<Option<String>, Status> {
+    let (classes, _) = store.read_prefix(&STORAGE_CLASS.prefix(None))?;
     let mut default: Option<Value> = None;
     for class in &classes {
         let class = Stored::new(class).value()?;
@@ -118,7 +117,7 @@ impl InnerStage for PersistentVolumeClaimResize {
         let name = meta::annotation(claim, CLASS_ANNOTATION).or(named);
         let class = match name.filter(|name| !name.is_empty()) {
             Some(name) => review
-                .api()
+                .context()
                 .store
                 .read_value(&STORAGE_CLASS.key("", name))?,
             None => None,

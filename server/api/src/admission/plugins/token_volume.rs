@@ -5,7 +5,7 @@ use rand::Rng;
 use serde_json::json;
 use trireme_model::Value;
 
-use super::review::chance;
+use crate::admission::review::chance;
 
 /// Where client libraries look.
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

@@ -5,8 +5,8 @@ use trireme_model::Value;
 use trireme_model::kinds::POD;
 use trireme_model::status::Status;
 
-use super::InnerStage;
-use super::review::Review;
+use crate::admission::InnerStage;
+use crate::admission::review::Review;
 
 /// How long a pod stays bound to a node that is not ready or not reachable before it is replaced.
 /// Kubernetes waits 300 s; here a lost node's pods are to run elsewhere within 30 s, of which 10 s go into

@@ -3,8 +3,8 @@
 use trireme_model::status::{FieldError, Status};
 use trireme_model::{resize, validate};
 
-use super::InnerStage;
-use super::review::{Operation, Review};
+use crate::admission::InnerStage;
+use crate::admission::review::{Operation, Review};
 
 pub(super) struct Validation;
 

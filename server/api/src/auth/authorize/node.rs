@@ -8,8 +8,8 @@ use trireme_model::selector::{FieldSelector, LabelSelector};
 use trireme_model::volumes::NODE_LABEL;
 use trireme_model::{Value, ambient, kinds, meta};
 
-use super::Attributes;
-use crate::store::{Store, Stored};
+use crate::request::attributes::Attributes;
+use crate::storage::store::{Store, Stored};
 pub(crate) use graph::Graph;
 use graph::Referred;
 

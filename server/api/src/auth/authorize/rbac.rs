@@ -6,8 +6,9 @@ use std::sync::Arc;
 use serde::Deserialize;
 use trireme_model::Value;
 
-use super::{Attributes, Decision};
-use crate::identity::Identity;
+use super::Decision;
+use crate::request::attributes::Attributes;
+use crate::request::identity::Identity;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -324,7 +325,7 @@ mod tests {
         let mut policy = Policy::default();
         let mut put = |key: &str, value: Value| {
             policy.insert(
-                format!("{}{key}", crate::authorize::RBAC_PREFIX).as_bytes(),
+                format!("{}{key}", crate::auth::authorize::RBAC_PREFIX).as_bytes(),
                 value.to_string().as_bytes(),
             );
         };

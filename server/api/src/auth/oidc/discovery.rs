@@ -11,9 +11,8 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http1::SendRequest;
 use serde_json::Value;
 
-use super::keys::Place;
-use crate::reach;
-use crate::webhook::trust;
+use super::jwks::Place;
+use crate::egress::{ca_bundle, node_client};
 
 /// For a description and the keys, together.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,7 +29,7 @@ pub(super) async fn keys(place: &Place) -> Result<Value, String> {
 
 async fn discover(place: &Place) -> Result<Value, String> {
     let authorities = STANDARD.encode(&place.certificate_authority);
-    let tls = Arc::new(trust::config(&authorities)?);
+    let tls = Arc::new(ca_bundle::config(&authorities)?);
     let description = get(&tls, &place.discovery_url).await?;
     let issuer = description["issuer"].as_str().unwrap_or_default();
     if issuer != place.issuer {
@@ -52,8 +51,8 @@ async fn ask(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<Value, String
     if host.is_empty() || uri.scheme_str() != Some("https") {
         return Err("it names no host by https".to_owned());
     }
-    let stream = reach::tcp(host, uri.port_u16().unwrap_or(DEFAULT_PORT)).await?;
-    let sender = reach::converse(reach::tls(tls, host, stream).await?).await?;
+    let stream = node_client::tcp(host, uri.port_u16().unwrap_or(DEFAULT_PORT)).await?;
+    let sender = node_client::converse(node_client::tls(tls, host, stream).await?).await?;
     Ok(document(sender, &uri).await?.0)
 }
 

@@ -8,7 +8,7 @@ use tokio_util::task::AbortOnDropHandle;
 use trireme_jwt::{Dialect, Key, Token, parse_jwks};
 use trireme_model::authentication::Issuer;
 
-use super::fetch;
+use super::discovery;
 
 /// Keys that an issuer takes back are believed for so long at most.
 const REFRESH: Duration = Duration::from_secs(300);
@@ -95,7 +95,7 @@ impl Keys {
 async fn follow(place: Place, sender: watch::Sender<Known>, wanted: Arc<Notify>) {
     let mut pause = PAUSE;
     loop {
-        let rest = match fetch::keys(&place).await {
+        let rest = match discovery::keys(&place).await {
             Ok(set) => {
                 let keys = Arc::new(parse_jwks(&set, Dialect::Standard));
                 tracing::debug!(issuer = place.issuer, keys = keys.len(), "keys are known");

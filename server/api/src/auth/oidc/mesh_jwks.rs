@@ -11,14 +11,21 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use trireme_model::kinds::SERVICE;
 
-use super::fetch::document;
-use crate::api::Api;
-use crate::webhook::trust;
-use crate::{proxy, reach};
+use super::discovery::document;
+use crate::egress::dial::dial;
+use crate::egress::{Egress, ca_bundle, node_client};
+use crate::storage::store::Store;
 
-type Answer = Result<(Value, Option<Duration>), String>;
+pub(crate) type Answer = Result<(Value, Option<Duration>), String>;
 
-impl Api {
+/// Fetches JWKS and OIDC discovery documents for RequestAuthentication policies.
+pub(crate) struct MeshJwksClient {
+    pub store: Store,
+    pub egress: Egress,
+    pub cluster_domain: String,
+}
+
+impl MeshJwksClient {
     /// The JSON at a URL, and for how long it may be cached. The host may be a Service; the caller bounds the time.
     pub fn fetch_document<'a>(&'a self, url: &'a str) -> BoxFuture<'a, Answer> {
         Box::pin(async move {
@@ -32,7 +39,7 @@ impl Api {
                     443
                 });
             if let Some((name, namespace)) = self.service_of_host(host) {
-                let stream = proxy::dial(self, namespace, name, port)
+                let stream = dial(&self.egress, namespace, name, port)
                     .await
                     .map_err(|status| status.message.to_string())?;
                 return ask(stream, host, &uri).await;
@@ -48,7 +55,7 @@ impl Api {
                 if is_own(address.ip()) {
                     continue;
                 }
-                match reach::tcp(&address.ip().to_string(), port).await {
+                match node_client::tcp(&address.ip().to_string(), port).await {
                     Ok(stream) => return ask(stream, host, &uri).await,
                     Err(error) => failure = error,
                 }
@@ -59,7 +66,7 @@ impl Api {
 
     /// Name and namespace, of `NAME.NAMESPACE.svc` with or without the cluster's domain, or of `NAME.NAMESPACE` if it is there.
     fn service_of_host<'a>(&self, host: &'a str) -> Option<(&'a str, &'a str)> {
-        let full = format!(".svc.{}", self.config.cluster_domain);
+        let full = format!(".svc.{}", self.cluster_domain);
         if let Some(short) = host
             .strip_suffix(full.as_str())
             .or(host.strip_suffix(".svc"))
@@ -89,10 +96,10 @@ async fn ask<Io: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     uri: &Uri,
 ) -> Answer {
     let sender = if uri.scheme_str() == Some("http") {
-        reach::converse(stream).await?
+        node_client::converse(stream).await?
     } else {
-        let tls = Arc::new(trust::config("")?);
-        reach::converse(reach::tls(&tls, host, stream).await?).await?
+        let tls = Arc::new(ca_bundle::config("")?);
+        node_client::converse(node_client::tls(&tls, host, stream).await?).await?
     };
     document(sender, uri).await
 }

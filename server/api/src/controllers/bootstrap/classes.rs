@@ -13,10 +13,10 @@ use trireme_model::status::Status;
 use trireme_model::volumes::LOCAL_PATH;
 
 use super::{MAX_ATTEMPTS, ensure_object};
-use crate::params::WriteOptions;
-use crate::route::Target;
-use crate::verb::Caller;
-use crate::verb::update::{UpdateRequest, update};
+use crate::registry::verb::Caller;
+use crate::registry::verb::update::{UpdateRequest, update};
+use crate::request::params::WriteOptions;
+use crate::request::route::Target;
 
 const HOLDER: &str = "kube-system";
 const STORAGE_MADE: &str = "trireme.dev/storage-class-made";
@@ -69,10 +69,10 @@ fn gateways() -> [Value; 2] {
     })
 }
 
-pub(super) async fn ensure(caller: &Caller<'_>) -> Result<(), Status> {
+pub(super) async fn ensure(caller: &Caller<'_>, mesh_gateways: bool) -> Result<(), Status> {
     once(caller, STORAGE_MADE, STORAGE_CLASS, &[storage()]).await?;
     // Without gateways nobody would serve them.
-    if caller.api.config.mesh_gateways {
+    if mesh_gateways {
         once(caller, INGRESS_MADE, INGRESS_CLASS, &[ingress()]).await?;
         once(caller, GATEWAY_MADE, GATEWAY_CLASS, &gateways()).await?;
     }
@@ -87,7 +87,7 @@ async fn once(
 ) -> Result<(), Status> {
     let target = Target::object(NAMESPACE, "", HOLDER);
     for _ in 0..MAX_ATTEMPTS {
-        let holder = caller.api.store.read_value(&target.key())?;
+        let holder = caller.registry.store.read_value(&target.key())?;
         let Some(mut object) = holder.filter(|it| meta::annotation(it, made).is_none()) else {
             return Ok(());
         };

@@ -6,8 +6,10 @@ use std::net::IpAddr;
 
 use serde_json::{Value, json};
 
-use crate::admission::injection::template::{self, CONTAINER, IMAGE, Proxy, Role, STATUS_PORT};
-use crate::admission::service::Network;
+use crate::admission::plugins::service::Network;
+use crate::admission::plugins::sidecar_injection::template::{
+    self, CONTAINER, IMAGE, Proxy, Role, STATUS_PORT,
+};
 
 pub(crate) const NAMESPACE: &str = "istio-system";
 /// Istio's MeshConfig: what its demo profile says, as far as it means something here.

@@ -8,11 +8,11 @@ use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
 use crate::admission::covered;
-use crate::authorize::policy::rules_in;
-use crate::params::WriteOptions;
-use crate::route::Target;
-use crate::verb::Caller;
-use crate::verb::update::{UpdateRequest, update};
+use crate::auth::authorize::rbac::rules_in;
+use crate::registry::verb::Caller;
+use crate::registry::verb::update::{UpdateRequest, update};
+use crate::request::params::WriteOptions;
+use crate::request::route::Target;
 
 const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
@@ -42,7 +42,7 @@ fn renewed(role: &Value, wanted: &Value) -> Option<Value> {
 /// Brings a stored role up to what `wanted` grants.
 pub(super) async fn renew(caller: &Caller<'_>, wanted: &Value) -> Result<(), Status> {
     let target = Target::object(CLUSTER_ROLE, "", meta::name(wanted));
-    let Some(role) = caller.api.store.read_value(&target.key())? else {
+    let Some(role) = caller.registry.store.read_value(&target.key())? else {
         return Ok(());
     };
     let Some(object) = renewed(&role, wanted) else {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use trireme_model::kinds::{Grants, Kinds};
 
-use super::components;
+use super::component_roles;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 const READ: &[&str] = &["get", "list", "watch"];
@@ -237,11 +237,9 @@ pub(super) fn objects() -> Vec<Value> {
         cluster_binding("system:node", "system:node", &[]),
         dns,
     ];
-    let components = components::ROLES.iter();
-    all.extend(
-        components.map(|(name, rules)| {
-            cluster_role(name, rules.iter().map(components::written).collect())
-        }),
-    );
+    let components = component_roles::ROLES.iter();
+    all.extend(components.map(|(name, rules)| {
+        cluster_role(name, rules.iter().map(component_roles::written).collect())
+    }));
     all
 }

@@ -5,14 +5,15 @@ use trireme_model::kinds::SERVICE_CIDR;
 use trireme_model::range::FIRST_SERVICE_CIDR;
 use trireme_model::status::Status;
 
-use crate::verb::Caller;
+use crate::admission::plugins::service::Network;
+use crate::registry::verb::Caller;
 
 /// Makes it, or adds the family that the cluster has got since.
-pub(super) async fn ensure(caller: &Caller<'_>) -> Result<(), Status> {
-    let ranges = caller.api.service_network.ranges();
+pub(super) async fn ensure(caller: &Caller<'_>, service_network: Network) -> Result<(), Status> {
+    let ranges = service_network.ranges();
     let ranges: Vec<String> = ranges.map(|range| range.to_string()).collect();
     let key = SERVICE_CIDR.key("", FIRST_SERVICE_CIDR);
-    let mut object = caller.api.store.read_value(&key)?.unwrap_or_else(|| {
+    let mut object = caller.registry.store.read_value(&key)?.unwrap_or_else(|| {
         json!({
             "apiVersion": SERVICE_CIDR.api_version(),
             "kind": SERVICE_CIDR.kind(),

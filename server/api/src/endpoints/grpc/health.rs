@@ -1,7 +1,6 @@
 //! gRPC health: serving when this server is ready, as `/readyz` says it.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -10,22 +9,22 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use crate::api::Api;
+use crate::storage::store::Store;
 
 /// How often a health watch looks again.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const SERVICES: [&str; 3] = ["", "trireme.v1.Resources", "trireme.v1.Cluster"];
 
 pub(super) struct Service {
-    api: Arc<Api>,
+    store: Store,
 }
 
-pub(super) fn server(api: Arc<Api>) -> HealthServer<Service> {
-    HealthServer::new(Service { api })
+pub(super) fn server(store: Store) -> HealthServer<Service> {
+    HealthServer::new(Service { store })
 }
 
-async fn serving(api: &Api) -> ServingStatus {
-    match api.ready().await {
+async fn serving(store: &Store) -> ServingStatus {
+    match store.ready().await {
         Ok(()) => ServingStatus::Serving,
         Err(_) => ServingStatus::NotServing,
     }
@@ -41,7 +40,7 @@ impl Health for Service {
         if !SERVICES.contains(&service.as_str()) {
             return Err(Status::not_found(format!("no service {service:?}")));
         }
-        let status = serving(&self.api).await.into();
+        let status = serving(&self.store).await.into();
         Ok(Response::new(HealthCheckResponse { status }))
     }
 
@@ -53,11 +52,11 @@ impl Health for Service {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let service = request.into_inner().service;
         let known = SERVICES.contains(&service.as_str());
-        let start = (self.api.clone(), None::<ServingStatus>);
-        let stream = futures_util::stream::unfold(start, move |(api, told)| async move {
+        let start = (self.store.clone(), None::<ServingStatus>);
+        let stream = futures_util::stream::unfold(start, move |(store, told)| async move {
             loop {
                 let status = if known {
-                    serving(&api).await
+                    serving(&store).await
                 } else {
                     ServingStatus::ServiceUnknown
                 };
@@ -65,7 +64,7 @@ impl Health for Service {
                     let response = HealthCheckResponse {
                         status: status.into(),
                     };
-                    return Some((Ok(response), (api, Some(status))));
+                    return Some((Ok(response), (store, Some(status))));
                 }
                 tokio::time::sleep(WATCH_INTERVAL).await;
             }

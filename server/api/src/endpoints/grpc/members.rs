@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use futures_util::Stream;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 use trireme_proto::v1::members_server::{Members, MembersServer};
 use trireme_proto::v1::{MemberList, WatchMembersRequest};
 use trireme_raft::Replica;
-
-use crate::api::Api;
 
 /// Pause between quorum checks. A check costs one Raft heartbeat round.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -23,13 +22,16 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Service {
-    api: Arc<Api>,
+    replica: Arc<Replica>,
+    /// Cancelled when the server shuts down, which ends open streams.
+    closing: CancellationToken,
     monitor: Mutex<Weak<Monitor>>,
 }
 
-pub(super) fn server(api: Arc<Api>) -> MembersServer<Service> {
+pub(super) fn server(replica: Arc<Replica>, closing: CancellationToken) -> MembersServer<Service> {
     MembersServer::new(Service {
-        api,
+        replica,
+        closing,
         monitor: Mutex::default(),
     })
 }
@@ -111,7 +113,7 @@ impl Subscription {
 
 impl Service {
     fn subscribe(&self) -> Subscription {
-        let replica = self.api.store.replica().clone();
+        let replica = self.replica.clone();
         let mut shared = self.monitor.lock().unwrap_or_else(PoisonError::into_inner);
         let running = shared.upgrade();
         let monitor = running.unwrap_or_else(|| Arc::new(Monitor::start(replica.clone())));
@@ -133,7 +135,7 @@ impl Members for Service {
         &self,
         _: Request<WatchMembersRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let start = (self.subscribe(), self.api.closing.clone());
+        let start = (self.subscribe(), self.closing.clone());
         let lists = futures_util::stream::unfold(start, |(mut subscription, closing)| async move {
             let list = closing.run_until_cancelled(subscription.next()).await??;
             Some((Ok(list), (subscription, closing)))

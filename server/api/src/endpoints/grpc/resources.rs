@@ -19,31 +19,30 @@ use trireme_proto::v1::resources_server::Resources;
 use trireme_proto::v1::watch_event::Type as EventKind;
 
 use super::{status, warn};
-use crate::api::Api;
-use crate::audit::{Asker, Ending, Entry, Origin, Peer, Shown};
-use crate::authorize::review;
-use crate::body;
-use crate::document::Document;
-use crate::identity::Identity;
-use crate::params::{WriteOptions, manager_of};
-use crate::route::{Asked, Target};
-use crate::subresource;
-use crate::turns::Arrival;
-use crate::verb::create::CreateRequest;
-use crate::verb::delete::{DeleteOptions, propagation};
-use crate::verb::list::VersionMatch;
-use crate::verb::patch::{ApplyRequest, PatchRequest, PatchType};
-use crate::verb::update::UpdateRequest;
-use crate::verb::watch::{EventType, Item, WatchRequest, Watching};
-use crate::verb::{self, Caller, Outcome, Selection};
+use crate::endpoints::Handler;
+use crate::filters::audit::{Asker, Ending, Entry, Origin, Peer, Shown};
+use crate::filters::flowcontrol::Arrival;
+use crate::registry::verb::create::CreateRequest;
+use crate::registry::verb::list::VersionMatch;
+use crate::registry::verb::patch::{ApplyRequest, PatchRequest, PatchType};
+use crate::registry::verb::update::UpdateRequest;
+use crate::registry::verb::watch::{EventType, Item, WatchRequest, Watching};
+use crate::registry::verb::{self, Caller, Outcome, Selection};
+use crate::registry::{auth_review, subresource};
+use crate::request::body;
+use crate::request::delete_options::{DeleteOptions, propagation};
+use crate::request::identity::Identity;
+use crate::request::params::{WriteOptions, manager_of};
+use crate::request::route::{Asked, Target};
+use crate::storage::document::Document;
 
 pub(super) struct Service {
-    api: Arc<Api>,
+    handler: Arc<Handler>,
 }
 
 /// Counts and times one call, and carries who makes it.
 struct Call {
-    api: Arc<Api>,
+    handler: Arc<Handler>,
     identity: Identity,
     agent: String,
     verb: &'static str,
@@ -60,7 +59,7 @@ struct Call {
 impl Call {
     fn caller(&self) -> Caller<'_> {
         Caller {
-            api: &self.api,
+            registry: &self.handler.registry,
             identity: &self.identity,
         }
     }
@@ -77,12 +76,14 @@ impl Call {
         namespace: &str,
         limit: u64,
     ) -> Arrival {
-        let kinds = self.api.kinds();
+        let kinds = self.handler.registry.definitions.kinds();
         let kind = resource
             .as_ref()
             .and_then(|it| kinds.find(&it.group, &it.version, &it.resource));
         let namespace = Some(namespace).filter(|namespace| !namespace.is_empty());
-        let width = kind.map_or(1, |kind| self.api.turns.widths.of(kind, namespace, limit));
+        let width = kind.map_or(1, |kind| {
+            self.handler.turns.widths.of(kind, namespace, limit)
+        });
         self.arrive_with(resource, namespace.unwrap_or_default(), width)
     }
 
@@ -95,7 +96,7 @@ impl Call {
             subresource: &resource.subresource,
             namespace,
         };
-        let turns = &self.api.turns;
+        let turns = &self.handler.turns;
         turns.arrive(&self.identity, self.kubernetes_verb(), target, width)
     }
 
@@ -121,11 +122,23 @@ impl Call {
             resource,
             subresource,
         } = resource;
-        if self.api.kinds().find(group, version, resource).is_none() && group.contains('.') {
+        if self
+            .handler
+            .registry
+            .definitions
+            .kinds()
+            .find(group, version, resource)
+            .is_none()
+            && group.contains('.')
+        {
             // Its definition may have been accepted a moment ago, by another server.
-            self.api.definitions.find(group, resource).await?;
+            self.handler
+                .registry
+                .definitions
+                .find(group, resource)
+                .await?;
         }
-        let kinds = self.api.kinds();
+        let kinds = self.handler.registry.definitions.kinds();
         let target = Target::build(
             &kinds,
             group,
@@ -164,8 +177,8 @@ impl Call {
 
     /// Begins to note what is asked for, where the audit policy has it.
     fn note(&self, verb: &str, target: &Target) -> Option<Entry> {
-        self.api.audit()?;
-        let id = crate::uid::draw();
+        self.handler.auditor.audit()?;
+        let id = crate::request::uid::draw();
         let asker = self.asker.as_ref().map(|asker| &asker.0);
         let origin = Origin {
             id: &id,
@@ -175,7 +188,7 @@ impl Call {
             agent: &self.agent,
             sources: self.peer.iter().map(|it| it.0.to_string()).collect(),
         };
-        Entry::begin(&self.api, &origin, &Asked::of(verb, target))
+        Entry::begin(&self.handler.auditor, &origin, &Asked::of(verb, target))
     }
 
     /// Authorizes a write, then decodes its JSON and records it for the audit log.
@@ -257,7 +270,7 @@ impl Call {
 
     fn done<T>(self, result: Result<T, Status>) -> Result<Response<T>, GrpcStatus> {
         let code = result.as_ref().map_or_else(|status| status.code, |_| 200);
-        self.api
+        self.handler
             .metrics
             .record(self.verb, &self.resource, code, self.started.elapsed());
         let mut response = result.map(Response::new).map_err(|error| status(&error))?;
@@ -287,8 +300,8 @@ fn value_message(value: &Value) -> v1::Object {
 }
 
 impl Service {
-    pub fn new(api: Arc<Api>) -> Service {
-        Service { api }
+    pub fn new(handler: Arc<Handler>) -> Service {
+        Service { handler }
     }
 
     fn call<T>(&self, verb: &'static str, request: Request<T>) -> (Call, T) {
@@ -304,7 +317,7 @@ impl Service {
             .unwrap_or("")
             .to_owned();
         let call = Call {
-            api: self.api.clone(),
+            handler: self.handler.clone(),
             identity,
             agent,
             verb,
@@ -325,7 +338,7 @@ impl Service {
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let _turn = arrival.turn().await?;
-        let limit = self.api.config.limits.request_timeout;
+        let limit = self.handler.limits.request_timeout;
         tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
             Err(Status::timeout(
                 format!(
@@ -354,7 +367,7 @@ async fn create(call: &mut Call, request: v1::CreateRequest) -> Result<v1::Objec
     let binds = target.kind == *BINDING;
     if target.kind.is_virtual() && !binds {
         return Ok(value_message(
-            &review::answer(&caller, &target, decoded.object).await?,
+            &auth_review::answer(&caller, &target, decoded.object).await?,
         ));
     }
     let options = call.options(request.dry_run, request.field_manager, request.validation);
@@ -523,7 +536,7 @@ async fn assign(
         uid,
         node,
     } = binding;
-    let kinds = call.api.kinds();
+    let kinds = call.handler.registry.definitions.kinds();
     let target = Target::build(&kinds, "", "v1", "pods", namespace, name, "binding")?;
     if name.is_empty() || namespace.is_empty() {
         return Err(Status::bad_request("namespace and name: Required value"));

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use crate::route::Target;
+use crate::request::route::Target;
 
 /// Notes of one request, which may be for a whole collection: a line of the log stays readable.
 const NOTES_MAX: usize = 100;

@@ -8,12 +8,11 @@ use trireme_model::audit::{Level, Request, Stage, Subject, Terms};
 
 use trireme_model::meta;
 
-use super::Audit;
-use super::notes::Notes;
-use crate::api::Api;
+use super::annotations::Notes;
+use super::{Audit, Auditor};
 
-use crate::identity::Identity;
-use crate::route::Asked;
+use crate::request::identity::Identity;
+use crate::request::route::Asked;
 
 const DECISION: &str = "authorization.k8s.io/decision";
 const REASON: &str = "authorization.k8s.io/reason";
@@ -74,8 +73,8 @@ fn without_managed_fields(object: &mut Value) {
 
 impl Entry {
     /// `None` where the policy has the request left out.
-    pub fn begin(api: &Api, origin: &Origin<'_>, asked: &Asked<'_>) -> Option<Entry> {
-        let audit = api.audit()?;
+    pub fn begin(auditor: &Auditor, origin: &Origin<'_>, asked: &Asked<'_>) -> Option<Entry> {
+        let audit = auditor.audit()?;
         let verb = asked.verb;
         let subject = match asked.resource {
             "" => Subject::Path(asked.path),
@@ -131,14 +130,14 @@ impl Entry {
             is_complete: false,
         };
         entry.write(Stage::RequestReceived, received);
-        entry.authorize(api, origin, asked);
+        entry.authorize(auditor, origin, asked);
         Some(entry)
     }
 
     /// Notes why it may be done, if it may. What is refused by a later look, as for nodes, is known by the answer.
-    fn authorize(&mut self, api: &Api, origin: &Origin<'_>, asked: &Asked<'_>) {
+    fn authorize(&mut self, auditor: &Auditor, origin: &Origin<'_>, asked: &Asked<'_>) {
         let identity = origin.becomes.unwrap_or(origin.asker);
-        let decision = api.authorizer.decide(identity, &asked.attributes());
+        let decision = auditor.authorizer.decide(identity, &asked.attributes());
         if decision.allowed {
             let allowed = json!({ DECISION: "allow", REASON: decision.reason });
             self.event.insert("annotations".to_owned(), allowed);

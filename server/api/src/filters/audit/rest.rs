@@ -8,14 +8,13 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 use trireme_model::Value;
 
-use super::{Ending, Entry, Origin};
-use crate::api::Api;
-use crate::authenticate;
-use crate::body;
-use crate::identity::Identity;
+use super::{Auditor, Ending, Entry, Origin};
+use crate::auth::authenticate;
+use crate::request::body;
+use crate::request::identity::Identity;
 
-use crate::respond::{self, Body};
-use crate::route::{self, Asked};
+use crate::request::respond::{self, Body};
+use crate::request::route::{self, Asked};
 
 /// Has a request's name, in its answer and where a client brings one of its own.
 pub(crate) const HEADER: &str = "audit-id";
@@ -43,7 +42,7 @@ pub(crate) fn name<B>(request: &mut Request<B>) -> HeaderValue {
     let own = HeaderValue::from_str(&own[..own.len().min(NAME_MAX_BYTES)]);
     let name = own.ok().filter(|own| !own.is_empty()).unwrap_or_else(|| {
         // Digits and hyphens alone.
-        HeaderValue::from_str(&crate::uid::draw()).unwrap_or(HeaderValue::from_static("-"))
+        HeaderValue::from_str(&crate::request::uid::draw()).unwrap_or(HeaderValue::from_static("-"))
     });
     request.extensions_mut().insert(Name(name.clone()));
     name
@@ -70,12 +69,12 @@ fn sources<B>(request: &Request<B>) -> Vec<String> {
 
 /// Who asks, where he asks as somebody else and it is to be noted.
 pub(crate) async fn asker(
-    api: &Api,
+    auditor: &Auditor,
     certificate: &Option<Identity>,
     path: &str,
     headers: &HeaderMap,
 ) -> Option<Identity> {
-    api.audit()?;
+    auditor.audit()?;
     let mut names = headers.keys().map(header::HeaderName::as_str);
     if !names.any(|name| name.starts_with(IMPERSONATION)) {
         return None;
@@ -84,12 +83,12 @@ pub(crate) async fn asker(
     if let Some(authorization) = headers.get(header::AUTHORIZATION) {
         own.insert(header::AUTHORIZATION, authorization.clone());
     }
-    let identity = authenticate::identify(api, certificate.clone(), path, &own);
+    let identity = authenticate::identify(&auditor.authenticator, certificate.clone(), path, &own);
     identity.await.ok()
 }
 
 fn entry<B>(
-    api: &Api,
+    auditor: &Auditor,
     asker: Option<&Identity>,
     identity: &Identity,
     request: &Request<B>,
@@ -106,20 +105,20 @@ fn entry<B>(
         agent: text(request.headers(), header::USER_AGENT.as_str()),
         sources: sources(request),
     };
-    Entry::begin(api, &origin, asked)
+    Entry::begin(auditor, &origin, asked)
 }
 
 /// Of a request whose sender is known, and what he asks for.
 pub(crate) fn begin(
-    api: &Api,
+    auditor: &Auditor,
     asker: Option<&Identity>,
     identity: &Identity,
     request: &Request<Bytes>,
 ) -> Option<Entry> {
-    api.audit()?;
+    auditor.audit()?;
     let segments = route::segments(request.uri().path()).unwrap_or_default();
     let asked = Asked::read(request, &segments);
-    let mut entry = entry(api, asker, identity, request, &asked)?;
+    let mut entry = entry(auditor, asker, identity, request, &asked)?;
     if !request.body().is_empty() && !asked.resource.is_empty() && !asked.connects() {
         // A patch is of no type that objects are; JSON is YAML.
         let decoded = body::decode(request.headers(), request.body())
@@ -133,7 +132,7 @@ pub(crate) fn begin(
 
 /// Of one whose sender is not known, or may not be whom he wants to be.
 pub(crate) fn refused(
-    api: &Api,
+    auditor: &Auditor,
     asker: Option<&Identity>,
     request: &Request<Bytes>,
 ) -> Option<Entry> {
@@ -142,7 +141,7 @@ pub(crate) fn refused(
     nobody.groups.clear();
 
     entry(
-        api,
+        auditor,
         None,
         asker.unwrap_or(&nobody),
         request,
@@ -152,17 +151,17 @@ pub(crate) fn refused(
 
 /// Of a gRPC call to the cluster itself, as for a backup: a path like others.
 pub(crate) fn call<B>(
-    api: &Api,
+    auditor: &Auditor,
     asker: Option<&Identity>,
     identity: &Identity,
     request: &mut Request<B>,
 ) -> Option<Entry> {
-    api.audit()?;
+    auditor.audit()?;
     if !request.uri().path().starts_with(CLUSTER) {
         return None;
     }
     name(request);
-    entry(api, asker, identity, request, &Asked::page(request))
+    entry(auditor, asker, identity, request, &Asked::page(request))
 }
 
 /// How a gRPC call ended, in HTTP's numbers. One that fails at once says so in its head.

@@ -10,8 +10,8 @@ use jiff::{SignedDuration, Timestamp};
 use trireme_model::Value;
 use trireme_model::status::Status;
 
-use crate::api::Api;
-use crate::reach::{self, Agent};
+use crate::egress::Egress;
+use crate::egress::node_client::{self, Agent};
 
 /// How long is measured where nothing was counted lately: of less than this, single bursts would be all there is.
 const FIRST_WINDOW: Duration = Duration::from_secs(2);
@@ -58,29 +58,29 @@ pub(super) struct Used {
 
 /// Asks the node, twice where it is not known what it had counted `before`.
 pub(super) async fn measure(
-    api: &Api,
+    egress: &Egress,
     node: &str,
     before: Option<Counts>,
 ) -> Result<(Used, Counts), Status> {
     let before = match before {
         Some(before) => before,
         None => {
-            let first = read(api, node).await?;
+            let first = read(egress, node).await?;
             tokio::time::sleep(FIRST_WINDOW).await;
             first
         }
     };
-    let counts = read(api, node).await?;
+    let counts = read(egress, node).await?;
     Ok((between(&before, &counts), counts))
 }
 
-async fn read(api: &Api, node: &str) -> Result<Counts, Status> {
-    let mut agent = Agent::of(api, node).await?;
+async fn read(egress: &Egress, node: &str) -> Result<Counts, Status> {
+    let mut agent = Agent::of(egress, node).await?;
     let mut request = Request::new(Full::<Bytes>::default());
     *request.uri_mut() = Uri::from_static("/stats/summary");
     let answer = agent.ask(request).await?;
     if !answer.status().is_success() {
-        return Err(reach::refusal(answer).await);
+        return Err(node_client::refusal(answer).await);
     }
     let unreadable = |error: &dyn std::fmt::Display| {
         Status::internal(format!(

@@ -6,12 +6,13 @@ use trireme_model::status::{FieldError, Status};
 use trireme_model::{meta, schema};
 use trireme_state::Txn;
 
-use crate::admission::{Operation, Options, Remarks, Write};
-use crate::params::WriteOptions;
-use crate::route::Target;
-use crate::verb::change::{Proposal, change};
-use crate::verb::create::{check_type_of, place};
-use crate::verb::{Caller, Outcome, check_preconditions};
+use crate::admission::{Operation, Options, Remarks};
+use crate::registry::verb::create::{check_type_of, place};
+use crate::registry::verb::guaranteed_update::{Proposal, change};
+use crate::registry::verb::{Caller, Outcome, check_preconditions};
+use crate::request::clock;
+use crate::request::params::WriteOptions;
+use crate::request::route::Target;
 
 pub(crate) async fn bind(
     caller: &Caller<'_>,
@@ -90,15 +91,15 @@ async fn give(
     if !errors.is_empty() {
         return Err(Status::invalid_kind("", "Binding", &target.name, errors));
     }
-    let write = Write::new(caller, target, Operation::Create, Options::Write(options));
-    change(&write, |_, pod| {
+    let write = caller.write(target, Operation::Create, Options::Write(options));
+    change(caller.registry, &write, |_, pod| {
         check_preconditions(
             &target.kind,
             pod,
             meta::uid(&binding),
             meta::resource_version(&binding),
         )?;
-        let proposal = assign(target, pod, &node, caller.api.now())?;
+        let proposal = assign(target, pod, &node, clock::now())?;
         Ok((proposal, Remarks::default()))
     })
     .await?;

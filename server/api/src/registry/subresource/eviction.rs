@@ -8,14 +8,16 @@ use trireme_model::selector::LabelSelector;
 use trireme_model::status::Status;
 use trireme_state::{Compare, Operation as Change, Txn};
 
-use crate::admission::{Operation, Options, Write};
-use crate::params::{Params, WriteOptions};
-use crate::route::Target;
-use crate::store::{Store, Stored};
-use crate::verb::change::{Proposal, change};
-use crate::verb::create::{check_type_of, place};
-use crate::verb::delete::{DeleteOptions, propose};
-use crate::verb::{Caller, Outcome};
+use crate::admission::{Operation, Options};
+use crate::registry::verb::create::{check_type_of, place};
+use crate::registry::verb::delete::propose;
+use crate::registry::verb::guaranteed_update::{Proposal, change};
+use crate::registry::verb::{Caller, Outcome};
+use crate::request::clock;
+use crate::request::delete_options::DeleteOptions;
+use crate::request::params::{Params, WriteOptions};
+use crate::request::route::Target;
+use crate::storage::store::{Store, Stored};
 
 /// Evictions that the controller has not counted yet, for one budget; the number is Kubernetes'.
 const MAX_DISRUPTED_PODS: usize = 2000;
@@ -46,15 +48,10 @@ pub(crate) async fn evict(
     let body = eviction.get("deleteOptions").cloned().unwrap_or_default();
     let mut deletion = DeleteOptions::parse(&body, &Params::default())?;
     deletion.dry_run |= options.dry_run;
-    let write = Write::new(
-        caller,
-        target,
-        Operation::Delete,
-        Options::Delete(&deletion),
-    );
-    let now = caller.api.now();
-    change(&write, |decisions, pod| {
-        let share = share(&caller.api.store, pod, now)?;
+    let write = caller.write(target, Operation::Delete, Options::Delete(&deletion));
+    let now = clock::now();
+    change(caller.registry, &write, |decisions, pod| {
+        let share = share(&caller.registry.store, pod, now)?;
         let (mut proposal, remarks) = propose(&write, &deletion, decisions, pod)?;
         match &mut proposal {
             Proposal::Unchanged => {}

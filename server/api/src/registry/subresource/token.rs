@@ -7,12 +7,13 @@ use trireme_model::status::{FieldError, Status};
 use trireme_model::{meta, schema};
 
 use crate::admission::TOKEN_SECONDS;
-use crate::params::WriteOptions;
-use crate::route::Target;
-use crate::store::Freshness;
-use crate::token::{Bound, Grant};
-use crate::verb::create::check_type_of;
-use crate::verb::{Caller, Outcome};
+use crate::auth::token::{Bound, Grant};
+use crate::registry::verb::create::check_type_of;
+use crate::registry::verb::{Caller, Outcome};
+use crate::request::clock;
+use crate::request::params::WriteOptions;
+use crate::request::route::Target;
+use crate::storage::store::Freshness;
 
 /// Kubernetes' bounds and default.
 const MIN_SECONDS: i64 = 600;
@@ -37,9 +38,9 @@ pub(crate) async fn request(
         schema::FieldValidation::Ignore,
     )?;
     let (wanted, remarks) = super::admit(caller, target, options, wanted).await?;
-    let api = caller.api;
-    api.store.fresh(Freshness::Linearizable).await?;
-    let account = api
+    let registry = caller.registry;
+    registry.store.fresh(Freshness::Linearizable).await?;
+    let account = registry
         .store
         .read_value(&target.key())?
         .ok_or_else(|| Status::not_found(&target.kind, &target.name))?;
@@ -79,10 +80,10 @@ pub(crate) async fn request(
         .filter_map(|audience| audience.as_str().map(str::to_owned))
         .collect();
     if audiences.is_empty() {
-        audiences.push(api.token_key.issuer().to_owned());
+        audiences.push(registry.authenticator.token_key.issuer().to_owned());
     }
     let bound = bound(caller, target, &spec)?;
-    let now = api.now();
+    let now = clock::now();
     let after = |seconds: i64| {
         now.checked_add(SignedDuration::from_secs(seconds))
             .map_err(|error| Status::bad_request(error.to_string()))
@@ -91,7 +92,7 @@ pub(crate) async fn request(
     // A pod's own token is good for longer than it says: some clients read their file only once.
     let own = bound.as_ref().is_some_and(|bound| *bound.kind == *POD)
         && seconds == TOKEN_SECONDS
-        && audiences == [api.token_key.issuer()];
+        && audiences == [registry.authenticator.token_key.issuer()];
     let lasts_until = if own {
         after(OWN_TOKEN_SECONDS)?
     } else {
@@ -105,7 +106,8 @@ pub(crate) async fn request(
         expires: lasts_until,
         bound,
     };
-    let token = api
+    let token = registry
+        .authenticator
         .token_key
         .sign(&grant, now)
         .map_err(|error| Status::internal(error.to_string()))?;
@@ -156,7 +158,7 @@ fn bound(caller: &Caller<'_>, target: &Target, spec: &Value) -> Result<Option<Bo
     };
     let name = text("name");
     let object = caller
-        .api
+        .registry
         .store
         .read_value(&kind.key(target.namespace(), name))?
         .ok_or_else(|| Status::not_found(kind, name))?;
@@ -206,7 +208,7 @@ fn node_claim(caller: &Caller<'_>, name: &str) -> Result<Option<Value>, Status> 
         return Ok(None);
     }
     let mut claim = json!({ "name": name });
-    if let Some(node) = caller.api.store.read_value(&NODE.key("", name))? {
+    if let Some(node) = caller.registry.store.read_value(&NODE.key("", name))? {
         claim["uid"] = meta::uid(&node).into();
     }
     Ok(Some(claim))

@@ -5,9 +5,8 @@ use std::time::Duration;
 use rand::Rng;
 use trireme_model::status::Status;
 
-use crate::admission::{Decisions, Halt, Write};
-use crate::api::Api;
-use crate::store::{Freshness, Store};
+use crate::admission::{AdmissionContext, Decisions, Halt, Write};
+use crate::storage::store::{Freshness, Store};
 
 /// Races that a write may lose before it is refused. Each means that another write won; with the pause below, 16
 /// outlast some hundred writers on one object. A stage that has to be asked again has lost its first answer to one.
@@ -26,8 +25,8 @@ pub(crate) struct Attempts {
 
 impl Attempts {
     /// Before the first: this server knows whom to ask.
-    pub async fn begin(api: &Api) -> Result<Attempts, Status> {
-        api.registered.begin().await?;
+    pub async fn begin(context: &AdmissionContext) -> Result<Attempts, Status> {
+        context.registered.begin().await?;
         Ok(Attempts::default())
     }
 
@@ -43,7 +42,7 @@ impl Attempts {
         match halt {
             Halt::Refused(status) if self.fresh => Err(status),
             // A refusal may rest on state that another server has left behind already.
-            Halt::Refused(_) => self.refresh(&write.caller.api.store).await,
+            Halt::Refused(_) => self.refresh(&write.context.store).await,
             Halt::Undecided(question) if question.again && !self.count() => {
                 Err(Status::modified(&write.target.kind, &write.target.name))
             }

@@ -8,14 +8,15 @@ use trireme_model::{Value, complexity, meta, schema};
 use trireme_state::Txn;
 
 use super::attempts::Attempts;
-use super::change::{settle, transaction};
+use super::guaranteed_update::{settle, transaction};
 use super::{Caller, Outcome};
 use crate::admission::{Decisions, Halt, Operation, Options, Remarks, Review, Write};
-use crate::document::Document;
-use crate::params::WriteOptions;
-use crate::route::Target;
-use crate::store::Stored;
-use crate::{conversion, failure};
+use crate::conversion;
+use crate::request::errors;
+use crate::request::params::WriteOptions;
+use crate::request::route::Target;
+use crate::storage::document::Document;
+use crate::storage::store::Stored;
 
 /// Without vowels and look-alikes, as Kubernetes', so that no words appear.
 const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
@@ -77,19 +78,19 @@ pub(crate) async fn create_checked(
     if generated {
         draw_name(&mut object);
     }
-    let uid = crate::uid::draw();
+    let uid = crate::request::uid::draw();
     // The one kind that Kubernetes names where its maker does not.
     if target.kind == *trireme_model::kinds::LIMIT_RANGE && meta::name(&object).is_empty() {
         meta::set_name(&mut object, &uid);
     }
-    let store = &caller.api.store;
-    let mut attempts = Attempts::begin(caller.api).await?;
+    let store = &caller.registry.store;
+    let mut attempts = Attempts::begin(&caller.registry.admission).await?;
     loop {
         target.name = meta::name(&object).to_owned();
         let write = Write {
             uid: &uid,
             name_drawn: generated,
-            ..Write::new(caller, &target, Operation::Create, Options::Write(options))
+            ..caller.write(&target, Operation::Create, Options::Write(options))
         };
         let admitted = admit(&write, &attempts.decisions, object.clone(), track);
         let (new, beside, remarks) = match admitted {
@@ -117,25 +118,25 @@ pub(crate) async fn create_checked(
             if store.read(&target.key())?.is_some() && !generated {
                 return Err(Status::already_exists(&target.kind, &target.name));
             }
-            let mut new = conversion::rehearsed(caller.api, &target.kind, new).await?;
+            let mut new = conversion::rehearsed(&caller.registry.egress, &target.kind, new).await?;
             target.kind.to_served(&mut new);
             return Ok(made(Document::Value(new)));
         }
 
-        let kept = conversion::kept(caller.api, &target.kind, new).await?;
+        let kept = conversion::kept(&caller.registry.egress, &target.kind, new).await?;
         let raw = store.encode(&kept)?;
         drop(kept);
         let txn = transaction(&target.key(), 0, Some(raw.clone()), beside);
         let reply = store.commit(txn).await?;
         if reply.succeeded {
-            settle(&write, reply.revision).await;
+            settle(caller.registry, &write, reply.revision).await;
 
             let stored = Stored {
                 raw,
                 mod_revision: reply.revision,
             };
             return Ok(made(
-                conversion::document(caller.api, &target.kind, stored).await?,
+                conversion::document(&caller.registry.egress, &target.kind, stored).await?,
             ));
         }
         // What the refused transaction met has been applied here.
@@ -167,7 +168,7 @@ fn admit(
 fn lost(write: &Write<'_>, generated: bool) -> Status {
     let (kind, name) = (&write.kind, &write.target.name);
     if !generated {
-        return failure::unavailable(format!(
+        return errors::unavailable(format!(
             "{} {name:?} lost every race for what it needs",
             kind.plural()
         ));
@@ -277,7 +278,7 @@ pub(crate) async fn ensure(
 ) -> Result<bool, Status> {
     let namespace = meta::namespace(&object).to_owned();
     let mut target = Target::object(kind, &namespace, meta::name(&object));
-    if caller.api.store.read(&target.key())?.is_some() {
+    if caller.registry.store.read(&target.key())?.is_some() {
         return Ok(false);
     }
     target.name.clear();

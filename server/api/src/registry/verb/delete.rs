@@ -1,154 +1,23 @@
 //! Delete one object: at once, after its grace, or once its finalizers are gone.
 
 use jiff::{SignedDuration, Timestamp};
-use serde_json::json;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use super::change::{Proposal, change};
+use super::guaranteed_update::{Proposal, change};
 use super::update::{namespace_finalizers, outcome};
 use super::{Caller, Outcome, check_preconditions};
-use crate::admission::{Decisions, Halt, Operation, Options, Remarks, Review, Write, service};
-use crate::params;
-use crate::route::Target;
+use crate::admission::plugins::service;
+use crate::admission::{Decisions, Halt, Operation, Options, Remarks, Review, Write};
+use crate::request::clock;
+use crate::request::delete_options::{DeleteOptions, Propagation};
+use crate::request::route::Target;
 
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 /// A pod's grace where neither request nor specification says: Kubernetes' default.
 const DEFAULT_GRACE_SECONDS: i64 = 30;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Propagation {
-    Background,
-    Foreground,
-    Orphan,
-}
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct DeleteOptions {
-    pub grace_seconds: Option<i64>,
-    pub propagation: Option<Propagation>,
-    pub uid: String,
-    pub resource_version: String,
-    pub dry_run: bool,
-}
-
-impl DeleteOptions {
-    /// From a DeleteOptions object (or null) and query parameters, which Kubernetes takes only without a body.
-    pub fn parse(body: &Value, params: &params::Params) -> Result<DeleteOptions, Status> {
-        let mut options = DeleteOptions::default();
-        let field = |name: &str| body.get(name).filter(|value| !value.is_null());
-        if body.is_object() {
-            let kind = meta::kind(body);
-            if !kind.is_empty() && kind != "DeleteOptions" {
-                return Err(Status::bad_request(format!(
-                    "decoded object cannot be converted to DeleteOptions: {kind}"
-                )));
-            }
-            if let Some(grace) = field("gracePeriodSeconds") {
-                options.grace_seconds = Some(
-                    grace
-                        .as_i64()
-                        .ok_or_else(|| wrong("gracePeriodSeconds", "a number"))?,
-                );
-            }
-            if let Some(policy) = field("propagationPolicy") {
-                let policy = policy
-                    .as_str()
-                    .ok_or_else(|| wrong("propagationPolicy", "a string"))?;
-                options.propagation = Some(propagation(policy)?);
-            }
-            if let Some(orphan) = field("orphanDependents") {
-                let orphan = orphan
-                    .as_bool()
-                    .ok_or_else(|| wrong("orphanDependents", "a boolean"))?;
-                options.set_orphan(orphan)?;
-            }
-            if let Some(preconditions) = field("preconditions") {
-                let text = |name: &str| {
-                    preconditions
-                        .get(name)
-                        .and_then(Value::as_str)
-                        .unwrap_or("")
-                        .to_owned()
-                };
-                options.uid = text("uid");
-                options.resource_version = text("resourceVersion");
-            }
-            let dry_run: Vec<String> = field("dryRun")
-                .and_then(Value::as_array)
-                .into_iter()
-                .flatten()
-                .map(|value| value.as_str().unwrap_or("?").to_owned())
-                .collect();
-            options.dry_run = params::dry_run("DeleteOptions", &dry_run)?;
-        } else {
-            if let Some(grace) = params.number("gracePeriodSeconds")? {
-                options.grace_seconds = Some(i64::try_from(grace).unwrap_or(i64::MAX));
-            }
-            if params.has("propagationPolicy") {
-                options.propagation = Some(propagation(params.text("propagationPolicy"))?);
-            }
-            if let Some(orphan) = params.optional_flag("orphanDependents") {
-                options.set_orphan(orphan)?;
-            }
-        }
-        options.dry_run |= params::dry_run("DeleteOptions", params.all("dryRun"))?;
-        // Clients say -1 for "at once, but properly".
-        options.grace_seconds = options.grace_seconds.map(|it| if it < 0 { 1 } else { it });
-        Ok(options)
-    }
-
-    /// Kubernetes' form, without what every request's options have.
-    pub fn to_value(&self) -> Value {
-        let mut value = json!({ "kind": "DeleteOptions" });
-        if let Some(seconds) = self.grace_seconds {
-            value["gracePeriodSeconds"] = seconds.into();
-        }
-        if let Some(propagation) = self.propagation {
-            value["propagationPolicy"] = format!("{propagation:?}").into();
-        }
-        for (field, text) in [
-            ("uid", &self.uid),
-            ("resourceVersion", &self.resource_version),
-        ] {
-            if !text.is_empty() {
-                value["preconditions"][field] = text.as_str().into();
-            }
-        }
-        value
-    }
-
-    fn set_orphan(&mut self, orphan: bool) -> Result<(), Status> {
-        if self.propagation.is_some() {
-            return Err(Status::bad_request(
-                "propagationPolicy: Invalid value: orphanDependents and deletionPropagation cannot be both set",
-            ));
-        }
-        self.propagation = Some(if orphan {
-            Propagation::Orphan
-        } else {
-            Propagation::Background
-        });
-        Ok(())
-    }
-}
-
-fn wrong(field: &str, expected: &str) -> Status {
-    Status::bad_request(format!("DeleteOptions: {field}: must be {expected}"))
-}
-
-pub(crate) fn propagation(text: &str) -> Result<Propagation, Status> {
-    match text {
-        "Background" => Ok(Propagation::Background),
-        "Foreground" => Ok(Propagation::Foreground),
-        "Orphan" => Ok(Propagation::Orphan),
-        other => Err(Status::bad_request(format!(
-            "propagationPolicy: Unsupported value: {other:?}: supported values: \"Background\", \"Foreground\", \"Orphan\""
-        ))),
-    }
-}
 
 pub(crate) async fn delete(
     caller: &Caller<'_>,
@@ -168,8 +37,8 @@ pub(crate) async fn remove(
     target: &Target,
     options: &DeleteOptions,
 ) -> Result<Outcome, Status> {
-    let write = Write::new(caller, target, Operation::Delete, Options::Delete(options));
-    let (changed, remarks) = change(&write, |decisions, current| {
+    let write = caller.write(target, Operation::Delete, Options::Delete(options));
+    let (changed, remarks) = change(caller.registry, &write, |decisions, current| {
         propose(&write, options, decisions, current)
     })
     .await?;
@@ -202,7 +71,7 @@ pub(crate) fn propose(
         &mut new,
         options.propagation.or_else(|| usual(kind, current)),
     );
-    let now = write.caller.api.now();
+    let now = clock::now();
     if meta::deletion_timestamp(current).is_none() {
         kind.rules().prepare_delete(&mut new, now);
     }
@@ -314,6 +183,7 @@ fn mark(kind: &Kind, object: &mut Value, grace: i64, now: Timestamp) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(second).unwrap()
@@ -351,39 +221,5 @@ mod tests {
             json!({"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 60});
         assert_eq!(grace_seconds(kinds::POD, &leaving, &options), 60);
         assert_eq!(grace_seconds(kinds::POD, &leaving, &now), 0);
-    }
-
-    #[test]
-    fn options_come_in_the_body_or_the_query() {
-        let parse = |body: Value, query: &str| {
-            DeleteOptions::parse(&body, &params::Params::parse(Some(query)))
-                .map_err(|status| status.code)
-        };
-        let options = parse(
-            json!({"gracePeriodSeconds": 3, "propagationPolicy": "Foreground",
-            "preconditions": {"uid": "u"}, "dryRun": ["All"]}),
-            "",
-        )
-        .unwrap();
-        assert_eq!(
-            (options.grace_seconds, options.uid.as_str(), options.dry_run),
-            (Some(3), "u", true)
-        );
-        assert_eq!(options.propagation, Some(Propagation::Foreground));
-        assert_eq!(
-            parse(Value::Null, "gracePeriodSeconds=4")
-                .unwrap()
-                .grace_seconds,
-            Some(4)
-        );
-        assert_eq!(
-            parse(json!({"propagationPolicy": "Sideways"}), "").err(),
-            Some(400)
-        );
-        assert_eq!(
-            parse(json!({"gracePeriodSeconds": "x"}), "").err(),
-            Some(400)
-        );
-        assert_eq!(parse(json!({"kind": "Pod"}), "").err(), Some(400));
     }
 }

@@ -3,11 +3,12 @@
 use trireme_model::meta;
 use trireme_model::status::Status;
 
-use super::delete::{DeleteOptions, remove};
+use super::delete::remove;
 use super::list::{ListRequest, Listing, collect};
 use super::{Caller, Selection};
-use crate::document::Document;
-use crate::route::Target;
+use crate::request::delete_options::DeleteOptions;
+use crate::request::route::Target;
+use crate::storage::document::Document;
 
 pub(crate) async fn delete_collection(
     caller: &Caller<'_>,

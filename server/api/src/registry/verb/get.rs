@@ -5,10 +5,10 @@ use trireme_model::strategy;
 
 use super::{Caller, parse_version};
 use crate::conversion;
-use crate::document::Document;
-use crate::route::Target;
-use crate::store::Freshness;
-use crate::{usage, views};
+use crate::registry::{component_status, resource_metrics};
+use crate::request::route::Target;
+use crate::storage::document::Document;
+use crate::storage::store::Freshness;
 
 pub(crate) async fn get(
     caller: &Caller<'_>,
@@ -17,22 +17,22 @@ pub(crate) async fn get(
 ) -> Result<Document, Status> {
     caller.authorize("get", target, None).await?;
     if target.kind.is_measured() {
-        return usage::get(caller.api, target).await;
+        return resource_metrics::get(&caller.registry.usage, target).await;
     }
     if target.kind.is_made() {
-        return views::get(caller.api, target).await;
+        return component_status::get(&caller.registry.store, target).await;
     }
     let freshness = match parse_version(resource_version)? {
         None => Freshness::Linearizable,
         Some(0) => Freshness::Any,
         Some(revision) => Freshness::NotOlderThan(revision),
     };
-    let store = &caller.api.store;
+    let store = &caller.registry.store;
     store.fresh(freshness).await?;
     let stored = store
         .read(&target.key())?
         .ok_or_else(|| Status::not_found(&target.kind, &target.name))?;
-    let document = conversion::document(caller.api, &target.kind, stored).await?;
+    let document = conversion::document(&caller.registry.egress, &target.kind, stored).await?;
     match target.part() {
         "" | "status" | "approval" | "ephemeralcontainers" | "resize" => Ok(document),
         "scale" => {

@@ -10,8 +10,10 @@ use trireme_state::{Compare, Operation, Revision, Txn};
 
 use super::attempts::Attempts;
 use crate::admission::{Decisions, Halt, Remarks, Write};
-use crate::store::Stored;
-use crate::{conversion, offload};
+use crate::conversion;
+use crate::registry::Registry;
+use crate::request::offload;
+use crate::storage::store::Stored;
 
 /// What to do with an object, decided on its current state.
 pub(crate) enum Proposal {
@@ -36,16 +38,17 @@ pub(crate) enum Changed {
 /// Changes one existing object. `decide` sees it in the form that its kind is changed in, with its resourceVersion, and runs
 /// on every attempt; what it says of the one that counted is answered.
 pub(crate) async fn change(
+    registry: &Registry,
     write: &Write<'_>,
     mut decide: impl FnMut(&Decisions, &Value) -> Result<(Proposal, Remarks), Halt>,
 ) -> Result<(Changed, Remarks), Status> {
-    let (api, kind) = (write.caller.api, &write.kind);
-    let store = &api.store;
+    let kind = &write.kind;
+    let store = &registry.store;
     let converts = conversion::is_needed(kind);
     // A binding leaves the metadata as it is, most of which then need not be read and written.
     let content_only = write.target.part() == "binding";
     let key = write.target.key();
-    let mut attempts = Attempts::begin(api).await?;
+    let mut attempts = Attempts::begin(write.context).await?;
     // What was converted last, so that it is asked for once.
     let mut seen: Option<(Revision, Value)> = None;
     loop {
@@ -56,7 +59,8 @@ pub(crate) async fn change(
                 let current = match seen.take() {
                     Some((revision, value)) if revision == stored.mod_revision => value,
                     _ if converts => {
-                        let shown = conversion::document(api, kind, stored.clone()).await?;
+                        let shown =
+                            conversion::document(&registry.egress, kind, stored.clone()).await?;
                         shown.into_value()?
                     }
                     _ if content_only => {
@@ -109,7 +113,7 @@ pub(crate) async fn change(
                 return Ok((changed, remarks));
             }
             Proposal::Put { object, .. } if write.dry_run() => {
-                let object = conversion::rehearsed(api, kind, object).await?;
+                let object = conversion::rehearsed(&registry.egress, kind, object).await?;
                 return Ok((Changed::Shown(object), remarks));
             }
             Proposal::Delete { last, .. } if write.dry_run() => {
@@ -119,7 +123,7 @@ pub(crate) async fn change(
                 (Some(store.encode_content(&stored, object)?), None, beside)
             }
             Proposal::Put { object, beside } => {
-                let kept = conversion::kept(api, kind, object).await?;
+                let kept = conversion::kept(&registry.egress, kind, object).await?;
                 (Some(store.encode(&kept)?), None, beside)
             }
             Proposal::Delete { last, beside } => (None, Some(last), beside),
@@ -127,7 +131,7 @@ pub(crate) async fn change(
         let txn = transaction(&key, stored.mod_revision, new.clone(), beside);
         let reply = store.commit(txn).await?;
         if reply.succeeded {
-            settle(write, reply.revision).await;
+            settle(registry, write, reply.revision).await;
             let stored = Stored {
                 raw: new.unwrap_or_default(),
                 mod_revision: reply.revision,
@@ -138,7 +142,7 @@ pub(crate) async fn change(
                     Changed::Deleted(last)
                 }
                 None if converts => Changed::Shown(
-                    conversion::document(api, kind, stored)
+                    conversion::document(&registry.egress, kind, stored)
                         .await?
                         .into_value()?,
                 ),
@@ -172,14 +176,14 @@ pub(crate) fn transaction(key: &str, revision: Revision, new: Option<Bytes>, bes
 }
 
 /// Later requests of this client meet the rules, kinds, webhooks and policies that it has just written.
-pub(crate) async fn settle(write: &Write<'_>, revision: Revision) {
+pub(crate) async fn settle(registry: &Registry, write: &Write<'_>, revision: Revision) {
     if write.kind.group() == ROLE.group() {
-        write.caller.api.authorizer.settle(revision).await;
+        registry.authorizer.settle(revision).await;
     } else if write.kind == *CUSTOM_RESOURCE_DEFINITION {
-        write.caller.api.definitions.settle(revision).await;
+        registry.definitions.settle(revision).await;
     } else if write.kind == *API_SERVICE {
-        write.caller.api.aggregation.settle(revision).await;
+        registry.aggregation.settle(revision).await;
     } else if write.kind.group() == MUTATING_WEBHOOK_CONFIGURATION.group() {
-        write.caller.api.registered.settle(revision).await;
+        write.context.registered.settle(revision).await;
     }
 }

@@ -12,10 +12,10 @@ use trireme_state::{RangeError, RangeRequest, Revision};
 
 use super::{Caller, Selection, parse_version};
 use crate::conversion;
-use crate::document::Document;
-use crate::route::Target;
-use crate::store::{Freshness, Stored, prefix_range, range_failure};
-use crate::{usage, views};
+use crate::registry::{component_status, resource_metrics};
+use crate::request::route::Target;
+use crate::storage::document::Document;
+use crate::storage::store::{Freshness, Stored, prefix_range, range_failure};
 
 /// Keys read at once while looking for selected objects, so that a selective list of a large collection
 /// does not hold all of it in memory.
@@ -164,10 +164,12 @@ pub(crate) async fn list(caller: &Caller<'_>, request: &ListRequest) -> Result<L
         .authorize("list", &request.target, Some(&request.selection))
         .await?;
     if request.target.kind.is_measured() {
-        return usage::list(caller.api, &request.target, &request.selection).await;
+        return resource_metrics::list(&caller.registry.usage, &request.target, &request.selection)
+            .await;
     }
     if request.target.kind.is_made() {
-        return views::list(caller.api, &request.target, &request.selection).await;
+        return component_status::list(&caller.registry.store, &request.target, &request.selection)
+            .await;
     }
     collect(caller, request).await
 }
@@ -177,7 +179,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
     let kind = request.target.kind.clone();
     let prefix = kind.prefix(request.target.namespace.as_deref());
     let plan = plan(request, &prefix)?;
-    caller.api.store.fresh(plan.freshness).await?;
+    caller.registry.store.fresh(plan.freshness).await?;
 
     let (_, end) = prefix_range(&prefix);
     let mut revision = plan.exact;
@@ -213,7 +215,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
             keys_only: false,
         };
         let reply = caller
-            .api
+            .registry
             .store
             .range(&range)
             .map_err(|error| match error {
@@ -231,7 +233,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
         let mut converted = Vec::new().into_iter();
         if conversion::is_needed(&kind) {
             let stored: Vec<Stored> = reply.kvs.iter().map(Stored::new).collect();
-            let shown = conversion::values(caller.api, &kind, &stored).await?;
+            let shown = conversion::values(&caller.registry.egress, &kind, &stored).await?;
             converted = shown.into_iter();
         }
         for kv in &reply.kvs {
@@ -291,7 +293,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
         if request.continue_token.is_empty() && (!more || listing.remaining.is_some()) {
             let all = seen + listing.remaining.unwrap_or_default();
             let all_bytes = seen_bytes * all / seen.max(1);
-            caller.api.turns.widths.learn(&prefix, all, all_bytes);
+            caller.registry.widths.learn(&prefix, all, all_bytes);
         }
         return Ok(listing);
     }

@@ -4,15 +4,15 @@ use trireme_model::status::Status;
 use trireme_model::{Value, apply, complexity, defaults, meta, patch, schema, strategy};
 
 use super::attempts::pause;
-use super::change::change;
 use super::create::{Track, check_type, check_type_of, create_checked, not_an_object, place};
+use super::guaranteed_update::change;
 use super::update::{Edit, SCALE_DEFINITION, check_scale, outcome, scale_outcome};
 use super::{Caller, Outcome};
+use crate::request::{clock, offload};
 
-use crate::offload;
-use crate::params::WriteOptions;
-use crate::route::Target;
-use crate::store::Freshness;
+use crate::request::params::WriteOptions;
+use crate::request::route::Target;
+use crate::storage::store::Freshness;
 
 /// Tries of an apply that finds the object made and deleted by others in turn.
 const MAX_APPLY_ATTEMPTS: u32 = 8;
@@ -59,7 +59,7 @@ pub(crate) async fn patch(caller: &Caller<'_>, request: PatchRequest) -> Result<
     let edit = Edit::new(caller, &target, &options, true);
     let kind = &target.kind;
     if target.part() == "scale" {
-        let (changed, remarks) = change(&edit.write, |decisions, current| {
+        let (changed, remarks) = change(caller.registry, &edit.write, |decisions, current| {
             let mut scale = patched(kind, patch_type, &strategy::scale_of(kind, current), &patch)?;
             check_type_of("autoscaling/v1", "Scale", &scale)?;
             let warnings = schema::check_patched_type(
@@ -74,7 +74,7 @@ pub(crate) async fn patch(caller: &Caller<'_>, request: PatchRequest) -> Result<
         .await?;
         return scale_outcome(&target, changed, remarks);
     }
-    let (changed, remarks) = change(&edit.write, |decisions, current| {
+    let (changed, remarks) = change(caller.registry, &edit.write, |decisions, current| {
         let mut shown = current.clone();
         kind.to_served(&mut shown);
         let mut new = patched(kind, patch_type, &shown, &patch)?;
@@ -149,8 +149,8 @@ pub(crate) async fn server_side(
     place(&target, &mut object)?;
     let edit = Edit::new(caller, &target, &options, false);
     for attempt in 0..MAX_APPLY_ATTEMPTS {
-        let result = change(&edit.write, |decisions, current| {
-            let now = caller.api.now();
+        let result = change(caller.registry, &edit.write, |decisions, current| {
+            let now = clock::now();
             let (manager, force) = (&options.field_manager, options.force);
             let new = apply::apply_subresource(
                 kind,
@@ -182,7 +182,7 @@ pub(crate) async fn server_side(
             );
             return Err(Status::conflict(&target.kind, &target.name, &why));
         }
-        let now = caller.api.now();
+        let now = clock::now();
         let mut new = apply::apply(
             kind,
             None,
@@ -203,7 +203,7 @@ pub(crate) async fn server_side(
             }
         }
     }
-    caller.api.store.fresh(Freshness::Linearizable).await?;
+    caller.registry.store.fresh(Freshness::Linearizable).await?;
     Err(Status::modified(&target.kind, &target.name))
 }
 
@@ -222,8 +222,8 @@ async fn apply_scale(
         strategy::merge_scale(kind, &mut applied, &scale);
     }
     let edit = Edit::new(caller, target, options, false);
-    let (changed, remarks) = change(&edit.write, |decisions, current| {
-        let (manager, now) = (&options.field_manager, caller.api.now());
+    let (changed, remarks) = change(caller.registry, &edit.write, |decisions, current| {
+        let (manager, now) = (&options.field_manager, clock::now());
         let mut new = apply::apply_subresource(
             kind,
             Some(current),
@@ -241,5 +241,5 @@ async fn apply_scale(
 }
 
 fn is_missing(caller: &Caller<'_>, target: &Target) -> Result<bool, Status> {
-    Ok(caller.api.store.read(&target.key())?.is_none())
+    Ok(caller.registry.store.read(&target.key())?.is_none())
 }

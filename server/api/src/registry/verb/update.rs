@@ -6,14 +6,15 @@ use trireme_model::{Value, meta, schema, strategy};
 use trireme_state::Txn;
 
 use super::attempts::pause;
-use super::change::{Changed, Proposal, change};
 use super::create::{Track, check_type, check_type_of, create_checked, not_an_object, place};
+use super::guaranteed_update::{Changed, Proposal, change};
 use super::{Caller, Outcome, check_preconditions};
-use crate::admission::{Decisions, Halt, Operation, Options, Remarks, Review, Write, service};
-use crate::aggregation;
-use crate::document::Document;
-use crate::params::WriteOptions;
-use crate::route::Target;
+use crate::admission::plugins::service;
+use crate::admission::{Decisions, Halt, Operation, Options, Remarks, Review, Write};
+use crate::aggregation::namespace_cleanup;
+use crate::request::params::WriteOptions;
+use crate::request::route::Target;
+use crate::storage::document::Document;
 
 /// Tries of an update that finds the object made and deleted by others in turn.
 const MAX_CREATE_ATTEMPTS: u32 = 8;
@@ -39,7 +40,11 @@ pub(crate) async fn update(caller: &Caller<'_>, request: UpdateRequest) -> Resul
         return Err(not_an_object(&object));
     }
     if target.part() == "finalize" && caller.identity.is_own() && !options.dry_run {
-        Box::pin(aggregation::leftovers::delete(caller.api, &target.name)).await?;
+        Box::pin(namespace_cleanup::delete(
+            &caller.registry.aggregation,
+            &target.name,
+        ))
+        .await?;
     }
     if target.part() == "scale" {
         return update_scale(caller, target, object, duplicates, options).await;
@@ -50,13 +55,13 @@ pub(crate) async fn update(caller: &Caller<'_>, request: UpdateRequest) -> Resul
     let edit = Edit::new(caller, &target, &options, true);
     let creates = target.part().is_empty() && strategy::creates_on_update(&target.kind.stored());
     for attempt in 0..MAX_CREATE_ATTEMPTS {
-        let result = change(&edit.write, |decisions, current| {
+        let result = change(caller.registry, &edit.write, |decisions, current| {
             check_version(&target, &object)?;
             edit.propose(decisions, current, object.clone(), warnings.clone())
         })
         .await;
         let missing = matches!(&result, Err(status) if status.code == 404)
-            && caller.api.store.read(&target.key())?.is_none();
+            && caller.registry.store.read(&target.key())?.is_none();
         if !(creates && missing) {
             let (changed, remarks) = result?;
             return outcome(&target, changed, remarks);
@@ -111,7 +116,7 @@ async fn update_scale(
 ) -> Result<Outcome, Status> {
     let warnings = check_scale(&mut scale, duplicates, &options)?;
     let edit = Edit::new(caller, &target, &options, true);
-    let (changed, remarks) = change(&edit.write, |decisions, current| {
+    let (changed, remarks) = change(caller.registry, &edit.write, |decisions, current| {
         edit.propose_scale(decisions, current, &scale, warnings.clone())
     })
     .await?;
@@ -188,7 +193,7 @@ impl<'a> Edit<'a> {
         track: bool,
     ) -> Edit<'a> {
         Edit {
-            write: Write::new(caller, target, Operation::Update, Options::Write(options)),
+            write: caller.write(target, Operation::Update, Options::Write(options)),
             track,
         }
     }

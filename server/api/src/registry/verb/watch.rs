@@ -18,11 +18,11 @@ use trireme_state::{EventKind, Revision};
 
 use super::list::{ListRequest, VersionMatch, collect};
 use super::{Caller, Selection, parse_version};
-use crate::api::Api;
-use crate::document::Document;
 use crate::metrics::Gauge;
-use crate::route::Target;
-use crate::store::{Freshness, prefix_range, range_failure};
+use crate::registry::Registry;
+use crate::request::route::Target;
+use crate::storage::document::Document;
+use crate::storage::store::{Freshness, prefix_range, range_failure};
 
 /// A watch that nobody limited ends after a random time between these, as kube-apiserver's, so that
 /// clients spread over servers again after one was away.
@@ -65,7 +65,7 @@ pub(crate) enum Item {
 
 /// An open watch. Whoever reads it slowly reads from the store, until compaction overtakes him.
 pub(crate) struct Watching {
-    api: Arc<Api>,
+    registry: Arc<Registry>,
     pub kind: Kind,
     selection: Selection,
     initial: VecDeque<Document>,
@@ -86,7 +86,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         .authorize("watch", &request.target, Some(&request.selection))
         .await?;
     check_options(&request)?;
-    let store = &caller.api.store;
+    let store = &caller.registry.store;
     store.in_touch().await?;
     let version = parse_version(&request.resource_version)?;
     let kind = request.target.kind.clone();
@@ -135,7 +135,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         .unwrap_or_else(|| rand::rng().random_range(MIN_TIMEOUT..MAX_TIMEOUT));
     let now = Instant::now();
     Ok(Watching {
-        api: caller.api.clone(),
+        registry: caller.registry.clone(),
         kind,
         selection: request.selection,
         initial,
@@ -147,7 +147,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         told_revision: after,
         next_bookmark: now + BOOKMARK_INTERVAL,
         deadline: now + timeout,
-        _counted: caller.api.metrics.watcher(),
+        _counted: caller.registry.metrics.watcher(),
     })
 }
 
@@ -200,11 +200,11 @@ impl Watching {
             let happened = tokio::select! {
                 happened = tokio::time::timeout_at(wake, source.next()) => happened,
                 // Clients go on at another server at once, instead of being cut off when patience ends.
-                () = self.api.closing.cancelled() => return None,
+                () = self.registry.closing.cancelled() => return None,
             };
             if self.kind.is_defined() {
                 // What its definition says may have changed. Where there is none any more, the watch ends.
-                let (kinds, old) = (self.api.kinds(), &self.kind);
+                let (kinds, old) = (self.registry.definitions.kinds(), &self.kind);
                 let now = kinds.find(old.group(), old.version(), old.plural())?;
                 self.kind = now.clone();
             }
@@ -219,7 +219,7 @@ impl Watching {
                     let now = Instant::now();
                     if now >= self.deadline {
                         self.source = None;
-                    } else if self.api.store.in_touch().await.is_err() {
+                    } else if self.registry.store.in_touch().await.is_err() {
                         // Nothing would ever come. The client goes on at another server.
                         return None;
                     } else if now < self.next_bookmark {
@@ -239,10 +239,10 @@ impl Watching {
             };
             self.revision = self.revision.max(batch.revision);
             let mut items = Vec::new();
-            let frames = &self.api.frames;
+            let frames = &self.registry.frames;
             let shared = batch.events.iter().map(|it| frames.share(&self.kind, it));
             let shared: Vec<Arc<SharedEvent>> = shared.collect();
-            if let Err(status) = convert(&self.api, &shared).await {
+            if let Err(status) = convert(&self.registry.egress, &shared).await {
                 self.source = None;
                 return Some(vec![Item::Error(status)]);
             }

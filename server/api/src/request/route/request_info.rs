@@ -5,8 +5,8 @@ use http::{Method, Request};
 use trireme_model::kinds::NAMESPACE;
 
 use super::Target;
-use crate::authorize::Attributes;
-use crate::params::Params;
+use crate::request::attributes::Attributes;
+use crate::request::params::Params;
 
 /// In Kubernetes' words. What a request does not say is empty; `resource` is where its path names none.
 #[derive(Clone, Copy, Debug, Default)]
@@ -172,7 +172,7 @@ mod tests {
                 .uri(path)
                 .body(())
                 .unwrap();
-            let segments = crate::route::segments(request.uri().path()).unwrap();
+            let segments = crate::request::route::segments(request.uri().path()).unwrap();
             let it = Asked::read(&request, &segments);
             assert_eq!(
                 [it.verb, it.namespace, it.resource, it.name, it.part].join("|"),

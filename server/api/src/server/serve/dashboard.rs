@@ -10,11 +10,13 @@ use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 
 use super::{Port, browser};
-use crate::api::Api;
-use crate::authorize::Attributes;
-use crate::identity::Identity;
-use crate::respond::{self, Body};
-use crate::{audit, authenticate};
+use crate::auth::authenticate;
+use crate::endpoints::Handler;
+use crate::filters::audit;
+use crate::request::attributes::Attributes;
+use crate::request::identity::Identity;
+use crate::request::respond::{self, Body};
+use crate::server::api::Api;
 
 type Answering = BoxFuture<'static, Result<Vec<u8>, Status>>;
 
@@ -64,7 +66,7 @@ impl Api {
             namespace: Some(namespace).filter(|it| !it.is_empty()),
             ..Attributes::default()
         };
-        self.authorizer.check(who, &attributes)
+        self.authorizer().check(who, &attributes)
     }
 
     /// Whether somebody may read a path that is no resource.
@@ -77,7 +79,7 @@ impl Api {
             path: Some(path),
             ..Attributes::default()
         };
-        self.authorizer.check(who, &attributes)
+        self.authorizer().check(who, &attributes)
     }
 }
 
@@ -98,7 +100,7 @@ pub(super) async fn answer(
     }
     browser::take_token(request.headers_mut())?;
     let mut response = match pages.filter(|it| request.uri().path().starts_with(it.questions)) {
-        Some(pages) => Box::pin(question(api, pages, certificate, request)).await,
+        Some(pages) => Box::pin(question(&api.handler, pages, certificate, request)).await,
         None => api.handle(certificate, request).await,
     };
     if is_browser {
@@ -108,7 +110,7 @@ pub(super) async fn answer(
 }
 
 async fn question(
-    api: &Api,
+    handler: &Handler,
     pages: &Pages,
     certificate: Option<Identity>,
     mut request: Request<Bytes>,
@@ -116,19 +118,21 @@ async fn question(
     let started = tokio::time::Instant::now();
     let name = audit::name(&mut request);
     let (path, headers) = (request.uri().path(), request.headers());
-    let asker = audit::asker(api, &certificate, path, headers).await;
-    let identity = match authenticate::identify(api, certificate, path, headers).await {
-        Ok(identity) if identity.is_anonymous() => Err(Status::unauthorized()),
-        other => other,
-    };
+    let asker = audit::asker(&handler.auditor, &certificate, path, headers).await;
+    let identity =
+        match authenticate::identify(&handler.authenticator, certificate, path, headers).await {
+            Ok(identity) if identity.is_anonymous() => Err(Status::unauthorized()),
+            other => other,
+        };
     let entry = match &identity {
-        Ok(identity) => audit::begin(api, asker.as_ref(), identity, &request),
-        Err(_) => audit::refused(api, asker.as_ref(), &request),
+        Ok(identity) => audit::begin(&handler.auditor, asker.as_ref(), identity, &request),
+        Err(_) => audit::refused(&handler.auditor, asker.as_ref(), &request),
     };
     let answered = async {
         let identity = identity?;
         let arrival =
-            api.turns
+            handler
+                .turns
                 .arrive(&identity, "get", trireme_flowcontrol::Target::Path(path), 1);
         let _turn = arrival.turn().await?;
         (pages.answer)(identity.clone(), request.uri().clone()).await
@@ -137,7 +141,7 @@ async fn question(
         Ok(json) => respond::bytes(StatusCode::OK, "application/json", json),
         Err(status) => respond::failure(&status),
     };
-    api.metrics.record(
+    handler.metrics.record(
         "dashboard",
         "",
         response.status().as_u16(),

@@ -15,7 +15,7 @@ use http_body_util::{BodyExt, StreamBody};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::respond::Body;
+use crate::request::respond::Body;
 
 /// Younger connections are not closed after a 503. This bounds the TLS handshakes of a cluster without quorum.
 const MIN_CONNECTION_AGE: Duration = Duration::from_secs(10);

@@ -10,9 +10,9 @@ use trireme_model::{Value, meta};
 use trireme_state::Revision;
 
 use super::{RANDOM_PICKS, address_key, picked_last, texts};
+use crate::admission::AdmissionContext;
 use crate::admission::review::{Operation, Review};
-use crate::api::Api;
-use crate::store::Stored;
+use crate::storage::store::Stored;
 
 pub(super) struct Offer {
     pub range: Range,
@@ -26,15 +26,15 @@ fn ranges_of(object: &Value) -> Vec<Range> {
 }
 
 /// In the order in which they are used up.
-pub(super) fn offered(api: &Api) -> Result<Vec<Offer>, Status> {
-    let own = api.service_network.ranges();
+pub(super) fn offered(context: &AdmissionContext) -> Result<Vec<Offer>, Status> {
+    let own = context.service_network.ranges();
     let mut offers: Vec<Offer> = own
         .map(|range| Offer {
             range,
             source: None,
         })
         .collect();
-    let (all, _) = api.store.read_prefix(&SERVICE_CIDR.prefix(None))?;
+    let (all, _) = context.store.read_prefix(&SERVICE_CIDR.prefix(None))?;
     for stored in all.iter().map(Stored::new) {
         let object = stored.value()?;
         let name = meta::name(&object);
@@ -57,17 +57,17 @@ fn object_key(address: IpAddr) -> String {
     IP_ADDRESS.key("", &address.to_string())
 }
 
-pub(super) fn is_taken(api: &Api, address: IpAddr) -> Result<bool, Status> {
-    if api.store.read(&address_key(address))?.is_some() {
+pub(super) fn is_taken(context: &AdmissionContext, address: IpAddr) -> Result<bool, Status> {
+    if context.store.read(&address_key(address))?.is_some() {
         return Ok(true);
     }
-    let object = api.store.read_value(&object_key(address))?;
+    let object = context.store.read_value(&object_key(address))?;
     Ok(object.as_ref().is_some_and(sets_aside))
 }
 
 /// A free address of the first range that has one.
 pub(super) fn pick(
-    api: &Api,
+    context: &AdmissionContext,
     ranges: &[Range],
     chance: &mut impl Rng,
 ) -> Result<Option<IpAddr>, Status> {
@@ -79,8 +79,11 @@ pub(super) fn pick(
         for place in drawn.chain(first..=last).chain(1..first) {
             let address = range.at(place.into());
             // The API's own, also while its Service is away.
-            let is_the_apis = api.service_network.ranges().any(|it| it.at(1) == address);
-            if !is_the_apis && !is_taken(api, address)? {
+            let is_the_apis = context
+                .service_network
+                .ranges()
+                .any(|it| it.at(1) == address);
+            if !is_the_apis && !is_taken(context, address)? {
                 return Ok(Some(address));
             }
         }
@@ -90,13 +93,13 @@ pub(super) fn pick(
 
 /// A Service gets the address only if, when it is stored, nobody has set that aside or has begun to delete its range.
 pub(super) fn rest_on(review: &mut Review<'_>, address: IpAddr) -> Result<(), Status> {
-    let (api, key) = (review.api(), object_key(address));
-    let revision = match api.store.read(&key)? {
+    let (context, key) = (review.context(), object_key(address));
+    let revision = match context.store.read(&key)? {
         Some(stored) if !sets_aside(&stored.value()?) => stored.mod_revision,
         _ => 0,
     };
     review.expect(key, revision);
-    let offer = offered(api)?
+    let offer = offered(context)?
         .into_iter()
         .find(|it| it.range.offers(address));
     if let Some((key, revision)) = offer.and_then(|it| it.source) {
@@ -115,7 +118,7 @@ pub(super) fn admit_address(review: &mut Review<'_>) -> Result<(), Status> {
         return Ok(());
     }
     let key = address_key(address);
-    let Some(taken) = review.api().store.read(&key)? else {
+    let Some(taken) = review.context().store.read(&key)? else {
         review.expect(key, 0);
         return Ok(());
     };
@@ -133,7 +136,7 @@ pub(super) fn admit_address(review: &mut Review<'_>) -> Result<(), Status> {
 /// The first ServiceCIDR says what the servers were started with, and no other has a family that they have not.
 pub(super) fn admit_range(review: &Review<'_>) -> Result<(), Status> {
     let name = review.name();
-    let own: Vec<Range> = review.api().service_network.ranges().collect();
+    let own: Vec<Range> = review.context().service_network.ranges().collect();
     let before = review.old.map(ranges_of).unwrap_or_default();
     let mut added = ranges_of(review.object());
     added.retain(|range| !before.contains(range));

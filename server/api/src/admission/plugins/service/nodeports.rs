@@ -7,10 +7,10 @@ use trireme_model::Value;
 use trireme_model::status::{FieldError, Status};
 
 use super::{RANDOM_PICKS, has_node_ports, node_port, picked_last, port_key, ports, service_type};
-use crate::api::Api;
+use crate::admission::AdmissionContext;
 
 pub(super) fn node_ports(
-    api: &Api,
+    context: &AdmissionContext,
     held: &BTreeSet<String>,
     service: &mut Value,
     chance: &mut impl Rng,
@@ -25,7 +25,7 @@ pub(super) fn node_ports(
             .and_then(|spec| spec.get("allocateLoadBalancerNodePorts"))
             .and_then(Value::as_bool)
             .unwrap_or(true);
-    let range = &api.config.node_port_range;
+    let range = &context.node_port_range;
     let mut used: BTreeSet<i64> = ports(service)
         .iter()
         .map(node_port)
@@ -52,7 +52,7 @@ pub(super) fn node_ports(
             let picked = match shared {
                 _ if !automatic => continue,
                 Some(shared) => Some(shared),
-                None => pick_port(api, &used, chance)?,
+                None => pick_port(context, &used, chance)?,
             };
             match picked {
                 Some(picked) => {
@@ -77,7 +77,7 @@ pub(super) fn node_ports(
                     range.end()
                 );
                 errors.push(FieldError::invalid(field, given, why));
-            } else if api.store.read(&port_key(given))?.is_some() {
+            } else if context.store.read(&port_key(given))?.is_some() {
                 errors.push(FieldError::invalid(
                     field,
                     given,
@@ -90,13 +90,13 @@ pub(super) fn node_ports(
 }
 
 fn pick_port(
-    api: &Api,
+    context: &AdmissionContext,
     used: &BTreeSet<i64>,
     chance: &mut impl Rng,
 ) -> Result<Option<i64>, Status> {
-    let range = &api.config.node_port_range;
+    let range = &context.node_port_range;
     let free = |port: i64| -> Result<bool, Status> {
-        Ok(!used.contains(&port) && api.store.read(&port_key(port))?.is_none())
+        Ok(!used.contains(&port) && context.store.read(&port_key(port))?.is_none())
     };
     let (start, end) = (i64::from(*range.start()), i64::from(*range.end()));
     let size = u32::try_from(end - start + 1).unwrap_or(0);
@@ -117,7 +117,7 @@ fn pick_port(
 
 /// A load balancer that leads to a node's own endpoints alone asks each node at this port whether it has some.
 pub(super) fn health_port(
-    api: &Api,
+    context: &AdmissionContext,
     held: &BTreeSet<String>,
     service: &mut Value,
     chance: &mut impl Rng,
@@ -130,9 +130,9 @@ pub(super) fn health_port(
     }
     let used: BTreeSet<i64> = ports(service).iter().map(node_port).collect();
     let given = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or(0);
-    let (range, key) = (&api.config.node_port_range, port_key(given));
+    let (range, key) = (&context.node_port_range, port_key(given));
     let why = if given == 0 {
-        if let Some(picked) = pick_port(api, &used, chance)? {
+        if let Some(picked) = pick_port(context, &used, chance)? {
             service["spec"]["healthCheckNodePort"] = picked.into();
             return Ok(());
         }
@@ -145,7 +145,7 @@ pub(super) fn health_port(
             range.start(),
             range.end()
         )
-    } else if used.contains(&given) || api.store.read(&key)?.is_some() {
+    } else if used.contains(&given) || context.store.read(&key)?.is_some() {
         "provided port is already allocated".to_owned()
     } else {
         return Ok(());

@@ -9,6 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Value, json};
 
+use crate::auth::authenticate::TOKEN_AUDIENCE;
+
 pub(crate) const CONTAINER: &str = "istio-proxy";
 pub(crate) const IMAGE: &str = "trireme.local/proxy";
 /// The user that interception lets pass.
@@ -21,7 +23,6 @@ pub(crate) const AGENT_PORT: &str = "15020";
 pub(crate) const PODINFO_PATH: &str = "/etc/istio/pod";
 /// `istio-token`, for the audience [`TOKEN_AUDIENCE`].
 pub(crate) const TOKEN_PATH: &str = "/var/run/secrets/tokens";
-pub(crate) const TOKEN_AUDIENCE: &str = "istio-ca";
 /// `root-cert.pem`: who the servers' certificates are signed by.
 pub(crate) const CA_PATH: &str = "/var/run/secrets/istio";
 /// Where the proxy puts `cert-chain.pem` and `root-cert.pem` for people to look at; its image has `/etc/certs` lead there.

@@ -13,7 +13,7 @@ use trireme_model::{Value, kinds, meta};
 use trireme_raft::Watch;
 use trireme_state::{EventKind, RangeRequest};
 
-use crate::store::{Store, prefix_range};
+use crate::storage::store::{Store, prefix_range};
 
 /// What nodes read only where a pod of theirs refers to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,10 +5,11 @@ use trireme_model::status::Status;
 use trireme_proto::v1;
 
 use super::{Call, delete_options, message};
-use crate::respond::Shape;
-use crate::shape;
-use crate::verb;
-use crate::verb::list::{ListRequest, Listing, parse_match};
+use crate::endpoints::transform;
+use crate::registry::verb;
+use crate::registry::verb::list::{ListRequest, Listing, parse_match};
+use crate::request::clock;
+use crate::request::respond::Shape;
 
 /// Bytes of objects after which a page ends, where pages were asked for. Controllers list all there is when they begin: a
 /// page of large objects would hold up the leader that makes it until it leads no more. With the largest object behind
@@ -59,7 +60,7 @@ pub(super) async fn table(
         resource_version,
         ..
     } = request;
-    let now = call.api.now();
+    let now = clock::now();
     let json = if name.is_empty() {
         let request = v1::ListRequest {
             resource,
@@ -72,11 +73,11 @@ pub(super) async fn table(
             resource_version_match: String::new(),
         };
         let listing = listing(call, request).await?;
-        shape::list(Shape::Table, &listing, &include_object, now)?
+        transform::list(Shape::Table, &listing, &include_object, now)?
     } else {
         let target = call.object(&resource, &namespace, &name).await?;
         let document = verb::get::get(&call.caller(), &target, &resource_version).await?;
-        shape::object(Shape::Table, &target.kind, &document, &include_object, now)?
+        transform::object(Shape::Table, &target.kind, &document, &include_object, now)?
     };
     Ok(v1::Object {
         json: Bytes::from(json),

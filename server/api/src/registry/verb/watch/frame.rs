@@ -10,10 +10,10 @@ use trireme_model::status::Status;
 use trireme_model::table::write_partial;
 use trireme_state::{Event, EventKind, Revision};
 
-use crate::api::Api;
 use crate::conversion;
-use crate::document::Document;
-use crate::store::Stored;
+use crate::egress::Egress;
+use crate::storage::document::Document;
+use crate::storage::store::Stored;
 
 /// Events kept for watchers that have yet to come to them: about a second of the busiest cluster. A
 /// watcher further behind parses for itself.
@@ -133,7 +133,7 @@ impl SharedEvent {
 
 /// Brings what these events have into the form that they are watched in, where that takes more than this server's own table
 /// of kinds: once for all watchers, and with one call where a webhook does it.
-pub(crate) async fn convert(api: &Api, events: &[Arc<SharedEvent>]) -> Result<(), Status> {
+pub(crate) async fn convert(egress: &Egress, events: &[Arc<SharedEvent>]) -> Result<(), Status> {
     let Some(first) = events.first().filter(|it| conversion::is_needed(&it.kind)) else {
         return Ok(());
     };
@@ -155,7 +155,7 @@ pub(crate) async fn convert(api: &Api, events: &[Arc<SharedEvent>]) -> Result<()
             }
         }
     }
-    let values = conversion::values(api, &first.kind, &stored).await?;
+    let values = conversion::values(egress, &first.kind, &stored).await?;
     for (slot, value) in slots.into_iter().zip(values) {
         // Another watcher may have come first, with the same.
         slot.get_or_init(|| value);

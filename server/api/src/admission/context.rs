@@ -1,0 +1,28 @@
+//! The state that admission plugins read.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use super::plugins::service::Network;
+use super::{Chain, Registered};
+use crate::auth::authorize::Authorizer;
+use crate::egress::Egress;
+use crate::metrics::Metrics;
+use crate::storage::crd::Definitions;
+use crate::storage::store::Store;
+
+/// The admission chain and the dependencies of its plugins.
+pub(crate) struct AdmissionContext {
+    pub chain: Chain,
+    /// The webhook configurations and admission policies in effect.
+    pub registered: Registered,
+    pub store: Store,
+    pub definitions: Arc<Definitions>,
+    pub authorizer: Arc<Authorizer>,
+    /// Connects to admission and conversion webhooks.
+    pub egress: Egress,
+    pub metrics: Arc<Metrics>,
+    pub service_network: Network,
+    pub node_port_range: RangeInclusive<u16>,
+    pub cluster_domain: String,
+}

@@ -1,0 +1,106 @@
+//! The built-in admission plugins, and the order in which they run.
+
+mod ambient;
+mod certificate;
+mod crd;
+mod dra;
+mod host_ownership;
+mod ingress_class;
+mod ingress_class_history;
+mod ingress_warnings;
+mod istio_warnings;
+mod limit_ranger;
+pub(crate) mod namespace_lifecycle;
+mod node_restriction;
+mod pod_security;
+mod priority;
+pub(crate) mod rbac_escalation;
+mod resource_quota;
+mod runtime_class;
+pub(crate) mod service;
+mod service_account;
+mod service_warnings;
+pub(crate) mod sidecar_injection;
+mod storage;
+pub(crate) mod token_volume;
+mod toleration;
+mod validation;
+
+use super::{InnerStage, dynamic};
+
+/// These may change the object. Nothing behind them runs for a request that changes nothing.
+pub(super) const MUTATING: &[&dyn InnerStage] = &[
+    &namespace_lifecycle::NamespaceLifecycle,
+    &crd::DefinitionLifecycle,
+    // A webhook in Istio, and so behind all others; here first, so that the proxy gets what every container gets.
+    &sidecar_injection::SidecarInjection,
+    &ambient::Ambient,
+    &limit_ranger::Defaults,
+    &service_account::ServiceAccount,
+    &node_restriction::NodeRestriction,
+    &priority::Priority,
+    &toleration::DefaultTolerationSeconds,
+    &storage::DefaultStorageClass,
+    &storage::StorageObjectInUseProtection,
+    &runtime_class::RuntimeClass,
+    &certificate::Requests,
+    &ingress_class::DefaultIngressClass,
+    &host_ownership::HostClaims,
+    &istio_warnings::Warnings,
+    &ingress_warnings::Warnings,
+    &service_warnings::Warnings,
+    &resource_quota::Recount,
+    &dynamic::TypeChecking,
+    // What users have registered follows, and then the server's other outer stages.
+];
+
+/// These see the object as it will be stored, but for the addresses that the first of them gives to Services.
+pub(super) const VALIDATING: &[&dyn InnerStage] = &[
+    &service::Addresses,
+    &validation::Validation,
+    &dra::Devices,
+    &pod_security::PodSecurity,
+    &rbac_escalation::Escalation,
+    &limit_ranger::Limits,
+    &priority::Classes,
+    &storage::PersistentVolumeClaimResize,
+    &certificate::CertificateApproval,
+    &certificate::CertificateSigning,
+    &certificate::CertificateSubjectRestriction,
+    &host_ownership::Settings,
+    &ingress_class_history::FormerIngressClasses,
+    &resource_quota::ResourceQuota,
+    // What users have registered follows, and then the server's other outer stages.
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// kube-apiserver's order (`AllOrderedPlugins`) of those that it has, too.
+    const KUBERNETES: [&str; 10] = [
+        "NamespaceLifecycle",
+        "LimitRanger",
+        "ServiceAccount",
+        "NodeRestriction",
+        "Priority",
+        "DefaultTolerationSeconds",
+        "DefaultStorageClass",
+        "StorageObjectInUseProtection",
+        "PersistentVolumeClaimResize",
+        "ResourceQuota",
+    ];
+
+    #[test]
+    fn stages_come_in_kubernetes_order() {
+        let mut missing = KUBERNETES.to_vec();
+        for list in [MUTATING, VALIDATING] {
+            let names: Vec<&str> = list.iter().map(|stage| stage.name()).collect();
+            let place = |name: &&str| KUBERNETES.iter().position(|known| known == name);
+            let places: Vec<usize> = names.iter().filter_map(place).collect();
+            assert!(places.is_sorted(), "{names:?}");
+            missing.retain(|name| !names.contains(name));
+        }
+        assert_eq!(missing, [""; 0]);
+    }
+}

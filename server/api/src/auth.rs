@@ -1,0 +1,8 @@
+//! Authentication (client certificates, service account and bootstrap tokens, OIDC), impersonation and
+//! authorization (RBAC and the node authorizer).
+
+pub(crate) mod authenticate;
+pub(crate) mod authorize;
+mod impersonate;
+pub(crate) mod oidc;
+pub(crate) mod token;

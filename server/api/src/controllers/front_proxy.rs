@@ -1,0 +1,96 @@
+//! Creates the front-proxy CA and publishes it to aggregated API servers in the
+//! `extension-apiserver-authentication` ConfigMap.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::json;
+use trireme_identity::Authority;
+use trireme_model::Value;
+use trireme_model::kinds::{CONFIG_MAP, ROLE, ROLE_BINDING, SECRET};
+use trireme_model::status::Status;
+
+use super::bootstrap;
+use crate::aggregation::front_proxy::{AUTHORITY, NAMESPACE, PROXY, authority};
+use crate::registry::verb::Caller;
+use crate::registry::verb::create::ensure as ensure_object;
+
+const CONFIGURATION: &str = "extension-apiserver-authentication";
+const READER: &str = "extension-apiserver-authentication-reader";
+
+/// Makes what is missing. `client_authority` is the PEM of whom clients of the API itself have their certificates from.
+pub(super) async fn ensure(caller: &Caller<'_>, client_authority: &str) -> Result<(), Status> {
+    let store = &caller.registry.store;
+    let key = SECRET.key(NAMESPACE, AUTHORITY);
+    if store.read(&key)?.is_none() {
+        let made = Authority::generate("trireme-front-proxy");
+        let made = made.map_err(|error| Status::internal(error.to_string()))?;
+        let secret = json!({
+            "apiVersion": "v1",
+            "kind": "Secret",
+            "metadata": {"name": AUTHORITY, "namespace": NAMESPACE},
+            "type": "kubernetes.io/tls",
+            "data": {
+                "tls.crt": STANDARD.encode(made.certificate_pem()),
+                "tls.key": STANDARD.encode(made.key_pem()),
+            },
+        });
+        ensure_object(caller, SECRET, secret).await?;
+    }
+    let stored = store.read(&key)?;
+    let stored = stored.ok_or_else(|| Status::not_found(SECRET, AUTHORITY))?;
+    let authority = authority(&stored).map_err(Status::internal)?;
+    let configuration = configuration(client_authority, authority.certificate_pem());
+    let known = store.read_value(&CONFIG_MAP.key(NAMESPACE, CONFIGURATION))?;
+    if known.is_none_or(|known| known["data"] != configuration["data"]) {
+        bootstrap::put(caller, CONFIG_MAP, configuration).await?;
+    }
+    let [role, binding] = reader();
+    ensure_object(caller, ROLE, role).await?;
+    ensure_object(caller, ROLE_BINDING, binding).await?;
+    Ok(())
+}
+
+fn configuration(client_authority: &str, own: &str) -> Value {
+    // Lists are JSON in a text, as kube-apiserver writes them.
+    json!({
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": CONFIGURATION, "namespace": NAMESPACE},
+        "data": {
+            "client-ca-file": client_authority,
+            "requestheader-allowed-names": json!([PROXY]).to_string(),
+            "requestheader-client-ca-file": own,
+            "requestheader-extra-headers-prefix": r#"["X-Remote-Extra-"]"#,
+            "requestheader-group-headers": r#"["X-Remote-Group"]"#,
+            "requestheader-uid-headers": r#"["X-Remote-Uid"]"#,
+            "requestheader-username-headers": r#"["X-Remote-User"]"#,
+        },
+    })
+}
+
+/// The role by which aggregated servers read the ConfigMap: their manifests bind their accounts to it.
+fn reader() -> [Value; 2] {
+    let metadata = json!({
+        "name": READER,
+        "namespace": NAMESPACE,
+        "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"},
+        "annotations": {"rbac.authorization.kubernetes.io/autoupdate": "true"},
+    });
+    let group = ROLE.group();
+    let user = |name: &str| json!({"apiGroup": group, "kind": "User", "name": name});
+    let role = json!({
+        "apiVersion": ROLE.api_version(),
+        "kind": "Role",
+        "metadata": metadata,
+        "rules": [{"apiGroups": [""], "resources": ["configmaps"], "resourceNames": [CONFIGURATION],
+            "verbs": ["get", "list", "watch"]}],
+    });
+    let binding = json!({
+        "apiVersion": ROLE_BINDING.api_version(),
+        "kind": "RoleBinding",
+        "metadata": metadata,
+        "roleRef": {"apiGroup": group, "kind": "Role", "name": READER},
+        "subjects": [user("system:kube-controller-manager"), user("system:kube-scheduler")],
+    });
+    [role, binding]
+}

@@ -1,0 +1,27 @@
+//! Outbound connections: to node agents, to the endpoints of Services, and to webhooks.
+
+pub(crate) mod backend;
+pub(crate) mod ca_bundle;
+pub(crate) mod dial;
+pub(crate) mod headers;
+pub(crate) mod link_rewrite;
+pub(crate) mod node_client;
+pub(crate) mod webhook;
+
+use std::sync::Arc;
+
+use crate::storage::store::Store;
+
+/// Resolves nodes and Services to addresses, and holds the credentials for connecting to node agents.
+#[derive(Clone)]
+pub(crate) struct Egress {
+    store: Store,
+    /// The mTLS configuration for connections to node agents.
+    node_tls: Arc<rustls::ClientConfig>,
+}
+
+impl Egress {
+    pub fn new(store: Store, node_tls: Arc<rustls::ClientConfig>) -> Egress {
+        Egress { store, node_tls }
+    }
+}

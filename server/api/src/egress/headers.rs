@@ -1,0 +1,53 @@
+//! Hop-by-hop headers and redirects in proxied responses.
+
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+
+use super::link_rewrite;
+
+/// Headers that speak of one connection, not of the message.
+pub(crate) const HOP: [HeaderName; 7] = [
+    header::CONNECTION,
+    header::CONTENT_LENGTH,
+    header::PROXY_AUTHENTICATE,
+    header::PROXY_AUTHORIZATION,
+    header::TE,
+    header::TRAILER,
+    header::TRANSFER_ENCODING,
+];
+
+/// The answer's headers, with redirects that lead through here again.
+pub(crate) fn back(mut headers: HeaderMap, prefix: &str) -> HeaderMap {
+    for name in HOP.iter().filter(|name| **name != header::CONTENT_LENGTH) {
+        headers.remove(name);
+    }
+    headers.remove("keep-alive");
+    headers.remove(header::UPGRADE);
+    let moved = headers
+        .get(header::LOCATION)
+        .and_then(|to| to.to_str().ok())
+        .and_then(|to| HeaderValue::from_str(&link_rewrite::moved(to, prefix)?).ok());
+    if let Some(moved) = moved {
+        headers.insert(header::LOCATION, moved);
+    }
+    headers
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redirects_lead_through_here_again() {
+        let moved = |to: &'static str| {
+            let mut headers = HeaderMap::new();
+            headers.insert(header::LOCATION, HeaderValue::from_static(to));
+            headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+            let headers = back(headers, "/api/v1/nodes/n/proxy");
+            assert!(!headers.contains_key(header::CONNECTION));
+            headers[header::LOCATION].to_str().unwrap().to_owned()
+        };
+        assert_eq!(moved("/login?next=a"), "/api/v1/nodes/n/proxy/login?next=a");
+        assert_eq!(moved("login"), "login");
+        assert_eq!(moved("https://elsewhere/"), "https://elsewhere/");
+    }
+}

@@ -1,0 +1,46 @@
+//! The registry: the verbs and subresources of every kind, independent of REST and gRPC.
+//!
+//! A verb authorizes its caller, runs admission and conversion, and reads or commits through the store.
+
+pub(crate) mod auth_review;
+mod component_status;
+pub(crate) mod resource_metrics;
+pub(crate) mod subresource;
+pub(crate) mod verb;
+
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::admission::AdmissionContext;
+use crate::aggregation::Aggregation;
+use crate::auth::authenticate::Authenticator;
+use crate::auth::authorize::Authorizer;
+use crate::egress::Egress;
+use crate::filters::flowcontrol::Widths;
+use crate::metrics::Metrics;
+use crate::storage::crd::Definitions;
+use crate::storage::store::Store;
+use resource_metrics::Usage;
+use verb::watch::FrameCache;
+
+/// The dependencies and caches of the verbs.
+pub(crate) struct Registry {
+    pub store: Store,
+    pub definitions: Arc<Definitions>,
+    pub authorizer: Arc<Authorizer>,
+    /// Serves TokenRequest and TokenReview.
+    pub authenticator: Arc<Authenticator>,
+    pub admission: AdmissionContext,
+    /// Namespace finalization also deletes the objects of aggregated API servers.
+    pub aggregation: Aggregation,
+    /// Connects to conversion webhooks and node agents.
+    pub egress: Egress,
+    /// Lists report their size to the work estimator of API Priority and Fairness.
+    pub widths: Arc<Widths>,
+    pub frames: FrameCache,
+    pub usage: Usage,
+    pub metrics: Arc<Metrics>,
+    /// Cancelled when the server shuts down, which ends open watches.
+    pub closing: CancellationToken,
+}

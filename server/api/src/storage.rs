@@ -1,0 +1,5 @@
+//! Storage: reads and conditional writes on the local replica, watch caches, and the kinds that CRDs define.
+
+pub(crate) mod crd;
+pub(crate) mod document;
+pub(crate) mod store;
