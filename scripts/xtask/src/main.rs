@@ -2,12 +2,14 @@
 //!
 //! `tidy` fails when a pure crate reaches for the world (sockets, clocks, randomness, unordered
 //! maps), when an arrow of the map points back, when a file has outgrown one idea, when something
-//! would be compiled twice or for nothing, or when the API takes a field that no code reads.
+//! would be compiled twice or for nothing, when the API takes a field that no code reads, or when
+//! a module refers to a higher layer of its crate.
 
 #![forbid(unsafe_code)]
 
 mod features;
 mod fields;
+mod layers;
 mod licences;
 mod manifests;
 
@@ -157,6 +159,7 @@ fn tidy(root: &Path, findings: &mut Vec<String>) -> Result<()> {
         size(root, &file, findings)?;
     }
     arrows(root, findings)?;
+    layers::check(root, findings)?;
     for manifest in manifests(root)? {
         manifests::wasteful(root, &manifest, findings)?;
     }
