@@ -10,25 +10,49 @@ use std::path::Path;
 use anyhow::Result;
 
 /// Crate directories and their top-level modules, lowest layer first.
-const LAYERS: &[(&str, &[&str])] = &[(
-    "server/api",
-    &[
-        "config",
-        "metrics",
-        "request",
-        "storage",
-        "egress",
-        "auth",
-        "filters",
-        "conversion",
-        "aggregation",
-        "admission",
-        "registry",
-        "controllers",
-        "endpoints",
-        "server",
-    ],
-)];
+const LAYERS: &[(&str, &[&str])] = &[
+    (
+        "server/api",
+        &[
+            "config",
+            "metrics",
+            "request",
+            "storage",
+            "egress",
+            "auth",
+            "filters",
+            "conversion",
+            "aggregation",
+            "admission",
+            "registry",
+            "controllers",
+            "endpoints",
+            "server",
+        ],
+    ),
+    (
+        "node/agent",
+        &[
+            "error",
+            "config",
+            "host",
+            "http_response",
+            "plugin_client",
+            "context",
+            "network",
+            "images",
+            "mesh",
+            "devices",
+            "volumes",
+            "plugin_watcher",
+            "security",
+            "pod",
+            "node",
+            "kubelet_api",
+            "agent",
+        ],
+    ),
+];
 
 const CFG_TEST: [&str; 7] = ["#", "[", "cfg", "(", "test", ")", "]"];
 
