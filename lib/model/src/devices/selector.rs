@@ -81,7 +81,7 @@ impl Selector {
     pub fn compile(expression: &str) -> Result<Selector, SelectorError> {
         let variables = [("device", DEVICE.type_of()), ("cel", Type::Null)];
         let program = Program::compile(expression, &DEVICE, &variables)
-            .map_err(SelectorError::Compilation)?;
+            .map_err(|error| SelectorError::Compilation(error.to_string()))?;
         match program.result() {
             Type::Bool | Type::Dyn => Ok(Selector(program)),
             other => Err(SelectorError::ExpressionType(other.to_string())),

@@ -240,11 +240,6 @@ impl Api {
             addresses,
         ))
     }
-
-    /// A leader is known, and this replica has applied what was committed when it was asked.
-    pub(crate) fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(self.registry().store.ready())
-    }
 }
 
 /// The objects that [`Api::ensure_bootstrap`] creates.
