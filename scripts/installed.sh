@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the programs by cargo alone from this checkout's last commit, as docs/machines.md says, and runs a cluster with
+# Installs the programs by cargo alone from this checkout's last commit, as docs/getting-started/installation.md says, and runs a cluster with
 # them elsewhere.
 # Usage: scripts/installed.sh
 set -euo pipefail

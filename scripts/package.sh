@@ -20,7 +20,8 @@ for part in server node; do
   echo "/etc/default/trireme-$part" >> "$root/DEBIAN/conffiles"
 done
 install -m 644 LICENSE "$root/usr/share/doc/trireme/copyright"
-install -m 644 -t "$root/usr/share/doc/trireme" README.md docs/*.md
+install -m 644 -t "$root/usr/share/doc/trireme" README.md ARCHITECTURE.md CONTRIBUTING.md
+find docs -type f -exec install -D -m 644 {} "$root/usr/share/doc/trireme/{}" \;
 install -D -m 644 -t "$root/usr/share/trireme" packaging/monitoring/*
 "$built/trireme" completions bash > "$root/usr/share/bash-completion/completions/trireme"
 "$built/trireme" completions zsh > "$root/usr/share/zsh/vendor-completions/_trireme"

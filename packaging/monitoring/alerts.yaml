@@ -1,4 +1,4 @@
-# Rules for a Prometheus that scrapes one cluster; docs/dashboard.md says what to scrape.
+# Rules for a Prometheus that scrapes one cluster; docs/operations/monitoring.md says what to scrape.
 groups:
 - name: trireme
   rules:

@@ -1,4 +1,4 @@
-//! What all servers have agreed to understand, and what keeps them from more: `docs/upgrades.md` tells what follows.
+//! What all servers have agreed to understand, and what keeps them from more: `docs/operations/upgrades.md` tells what follows.
 
 use serde::Serialize;
 use trireme_proto::v1::{ServerStatus, StatusReply};

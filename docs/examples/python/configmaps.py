@@ -1,4 +1,4 @@
-"""Keeps a ConfigMap over gRPC. docs/grpc.md says how to run it."""
+"""Keeps a ConfigMap over gRPC. docs/reference/grpc.md says how to run it."""
 
 import base64
 import json

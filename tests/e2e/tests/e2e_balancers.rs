@@ -29,7 +29,7 @@ spec: {ipAddressPools: [lan]}
 
 /// The manual's pool, with other addresses.
 fn pool(first: Ipv4Addr, last: Ipv4Addr) -> Result<String> {
-    let page = include_str!("../../../docs/services.md");
+    let page = include_str!("../../../docs/networking/load-balancers.md");
     let example = page.split_once("```yaml\n").context("an example")?.1;
     let example = example.split_once("```").context("its end")?.0;
     let (before, range) = example.split_once('[').context("addresses")?;

@@ -12,7 +12,7 @@ use e2e::{Kubectl, Registry, eventually};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const MACHINES: [(&str, &str); 2] = [("m1", "192.0.2.31"), ("m2", "192.0.2.32")];
-/// What docs/files.md says of ports, in each firewall's words.
+/// What docs/reference/ports-and-paths.md says of ports, in each firewall's words.
 const UFW: &str = "
 for port in 6443/tcp 6444/tcp 10250/tcp 10250/udp 8472/udp; do ufw allow $port; done
 ufw --force enable

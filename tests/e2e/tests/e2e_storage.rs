@@ -207,7 +207,7 @@ fn wait_until_mounted(kubectl: &Kubectl, pod: &str) -> Result<()> {
     Ok(())
 }
 
-/// Follows docs/recovery.md with three claims: one intact, one whose directory is lost, and one newer than the backup.
+/// Follows docs/operations/backup-and-disaster-recovery.md with three claims: one intact, one whose directory is lost, and one newer than the backup.
 #[test]
 fn volume_data_survives_a_restore_and_is_never_recreated_empty() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;

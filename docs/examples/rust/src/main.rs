@@ -1,5 +1,5 @@
 //! Keeps a ConfigMap over gRPC, by the client of the cluster's own programs: given all servers, it goes on with another
-//! when one is lost. `docs/grpc.md` says how to run it.
+//! when one is lost. `docs/reference/grpc.md` says how to run it.
 
 #![forbid(unsafe_code)]
 

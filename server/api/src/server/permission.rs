@@ -2,7 +2,7 @@
 //!
 //! Each operation is a verb on a virtual resource in the API group `trireme.io`, which exists only in RBAC rules. They are
 //! not `nonResourceURLs`, because monitoring roles commonly grant all of those. Only operations that reveal no secret use
-//! `get`, so a read-only wildcard role grants nothing more. `docs/identity.md` lists the rules.
+//! `get`, so a read-only wildcard role grants nothing more. `docs/security/authentication.md` lists the rules.
 
 use std::sync::Arc;
 

@@ -392,7 +392,7 @@ fn gone(kubectl: &Kubectl) -> Result<()> {
 
 /// An operator that asks too much gets a priority level of its own, as the manual says.
 fn limited(kubectl: &Kubectl) -> Result<()> {
-    let manual = include_str!("../../../../docs/fairness.md");
+    let manual = include_str!("../../../../docs/security/api-priority-and-fairness.md");
     let manifest = manual.split("<<'END'\n").nth(1);
     let manifest = manifest.and_then(|rest| rest.split("\nEND\n").next());
     kubectl.apply(manifest.context("the manual has a manifest")?)?;

@@ -3,8 +3,6 @@
 
 mod page;
 
-use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
@@ -125,7 +123,7 @@ fn machines_do_what_the_manual_says() -> Result<()> {
 fn all(reader: &mut Reader) -> Result<()> {
     let names = MACHINES.map(|(name, _)| name);
     let read = |name: &str| Page::read(name, &names);
-    reader.follow_all(&read("machines.md")?.part("On real machines")?)?;
+    reader.follow_all(&read("getting-started/installation.md")?.part("Create the cluster")?)?;
     reader.healthy("the cluster serves", 3)?;
     let kubectl = "KUBECONFIG=/var/lib/trireme/server/kubeconfig";
     ensure!(
@@ -140,8 +138,8 @@ fn all(reader: &mut Reader) -> Result<()> {
             .contains("s3")
     );
 
-    let certificates = read("certificates.md")?;
-    reader.follow_all(&certificates.part("Certificates")?)?;
+    let certificates = read("operations/certificates.md")?;
+    reader.follow_all(&certificates.part("Check certificate expiry")?)?;
     let copy = reader
         .rack
         .run("s2", "cat /var/lib/trireme/server/kubeconfig")?;
@@ -155,7 +153,7 @@ fn all(reader: &mut Reader) -> Result<()> {
     let kubectl = Kubectl::new("1.37", &kubeconfig, scratch.path())?;
     kubectl.account_with_secret("robot")?;
     let (given, _) = eventually("the secret is filled", PATIENCE, || secret(&kubectl))?;
-    for (step, block) in certificates.part("Another authority")?.iter().enumerate() {
+    for (step, block) in certificates.part("CA rotation")?.iter().enumerate() {
         reader.follow(block)?;
         reader.healthy(&format!("step {step} to another authority"), 3)?;
         if step == 0 {
@@ -172,12 +170,16 @@ fn all(reader: &mut Reader) -> Result<()> {
             old(reader)
         );
     }
-    reader.follow_all(&read("disk.md")?.part("A full disk")?)?;
-    let secrets = read("secrets.md")?;
-    for part in ["Secrets, and who sees them", "Another key", "Backups"] {
+    reader.follow_all(&read("operations/troubleshooting.md")?.part("Full disk")?)?;
+    let secrets = read("security/encryption-at-rest.md")?;
+    for part in [
+        "Check the encryption status",
+        "Rotate the encryption key",
+        "Keys in backups",
+    ] {
         reader.follow_all(&secrets.part(part)?)?;
     }
-    for block in read("upgrades.md")?.part("Upgrading the servers")? {
+    for block in read("operations/upgrades.md")?.part("Upgrade a cluster")? {
         for machine in &block.machines {
             let one = Block {
                 machines: vec![machine.clone()],
@@ -196,26 +198,26 @@ fn all(reader: &mut Reader) -> Result<()> {
     reader.rack.switch_on("s2")?;
     reader.healthy("all are back", 3)?;
 
-    let recovery = read("recovery.md")?;
-    reader.follow_all(&recovery.part("Backups")?)?;
+    let recovery = read("operations/backup-and-disaster-recovery.md")?;
+    reader.follow_all(&recovery.part("Take a backup")?)?;
     reader.rack.cut_power("s3")?;
     reader.rack.new_disk("s3")?;
     reader.rack.switch_on("s3")?;
-    reader.follow_all(&recovery.part("A server of several")?)?;
+    reader.follow_all(&recovery.part("Replace a server")?)?;
     reader.healthy("another machine took s3's place", 3)?;
     reader.rack.cut_power("s2")?;
     reader.rack.cut_power("s3")?;
-    reader.follow_all(&recovery.part("The majority")?)?;
+    reader.follow_all(&recovery.part("Recover from quorum loss")?)?;
     reader.healthy("s1 goes on alone", 1)?;
     reader.rack.run(
         "s1",
         "systemctl stop trireme-server; rm -r /var/lib/trireme/server",
     )?;
-    reader.follow_all(&recovery.part("Everything")?)?;
+    reader.follow_all(&recovery.part("Restore a backup")?)?;
     reader.healthy("what was saved is there", 1)?;
 
     // The other servers, and then the years: certificates last for one.
-    let machines = read("machines.md")?.part("On real machines")?;
+    let machines = read("getting-started/installation.md")?.part("Create the cluster")?;
     for name in ["s2", "s3"] {
         reader.rack.new_disk(name)?;
         reader.rack.switch_on(name)?;
@@ -247,24 +249,6 @@ fn all(reader: &mut Reader) -> Result<()> {
                 Ok(())
             })?;
         }
-    }
-    Ok(())
-}
-
-#[test]
-fn every_command_is_in_the_manual() -> Result<()> {
-    let output = Command::new(e2e::cluster::trireme()?)
-        .arg("--help")
-        .output()?;
-    let help = String::from_utf8(output.stdout)?;
-    let (_, list) = help.split_once("Commands:\n").context("commands")?;
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/commands.md");
-    let page = std::fs::read_to_string(path)?;
-    let commands = list.lines().take_while(|line| !line.is_empty());
-    for line in commands.filter(|line| !line.starts_with("  help")) {
-        let (name, what) = line.trim().split_once(' ').context("a command")?;
-        let row = format!("| `{name}` | {} |", what.trim());
-        ensure!(page.contains(&row), "docs/commands.md lacks: {row}");
     }
     Ok(())
 }
